@@ -146,7 +146,7 @@ def test_the_final_model_is_saved_although_the_main_node_was_killed(join, monkey
         options = {"lease_timeout": 2}
         monkeypatch.setattr("gradientmail.features.main_node.role.was_killed", lambda _: False)
     with Forked(hold_the_role) as killed:
-        assert killed.until(lambda: killed.stdout.strip()) == "True"
+        assert killed.until(lambda: killed.stdout.split()) == ["True"]  # noqa: PLW0108 - a property
         node = join("b", total=40, **options)
         assert not node.session.is_main
     node.finish()

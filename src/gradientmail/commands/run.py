@@ -155,6 +155,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="do not store the model's configuration and tokenizer in the run",
     )
     parser.add_argument(
+        "--no-manage-outputs",
+        dest="manage_outputs",
+        action="store_false",
+        help="let this node log and push to the Hub as if it trained alone",
+    )
+    parser.add_argument(
         "--buffers",
         choices=("local", "average"),
         help="leave buffers on each node, or average all of them. By default, norm statistics are "
@@ -245,6 +251,7 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
         "changes": arguments.change,
         "sweep": arguments.sweep,
         "model_files": arguments.model_files,
+        "manage_outputs": arguments.manage_outputs,
         **_node_options(arguments),
     }
 

@@ -8,6 +8,7 @@ FLAGS = {
     "restart=True": "--restart",
     "resume=False": "--no-resume",
     "model_files=False": "--no-model-files",
+    "manage_outputs=False": "--no-manage-outputs",
     "sweep=True": "--sweep",
     "deal=False": "--no-deal",
     'buffers="local"': "--buffers local",

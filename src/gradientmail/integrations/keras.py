@@ -10,10 +10,12 @@ later step.
 """
 
 import inspect
+import os
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,6 +35,7 @@ from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
 from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common import planned_session
+from gradientmail.integrations.common.log_claims import node_name, suffix_for
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
@@ -157,12 +160,17 @@ class GradientMailCallback(keras.callbacks.Callback):
             if you have your own ``train_step``.
         deal: as in ``Session.batches``. False states that each node has data of its own, which then
             need not go through ``shard``.
+        manage_outputs: whether a ``CSVLogger`` or ``TensorBoard`` whose path another node has adds
+            ``_node-NAME`` to it.
         options: passed to ``Session``.
 
     """
 
     run_epochs: KerasEpochs | None = None
     """Set while ``fit`` trains on the result of ``shard``."""
+    _manages_outputs = True
+    _joined: Session | None = None
+    """The session of the latest ``fit``, also once it has closed."""
 
     def __init__(
         self,
@@ -172,6 +180,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         learning_rate: Callable[[float], Any] | None = None,
         batch_size: int | None = None,
         deal: bool | str = True,
+        manage_outputs: bool = True,
         **options: Any,
     ) -> None:
         super().__init__()
@@ -185,6 +194,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
         self._deal = checked_deal(deal)
+        self._manages_outputs = manage_outputs
         self._data: ShardedData | None = None
         self.session: planned_session.PlannedSession | None = None
         """The open session; None before and after training."""
@@ -215,6 +225,25 @@ class GradientMailCallback(keras.callbacks.Callback):
         size = count_of("batch_size", batch_size)
         self._data = ShardedData(arrays, size, self._deal)
         return self._data
+
+    @property
+    def is_main(self) -> bool:
+        """``Session.is_main``, during and after training. It is False before."""
+        return self._joined is not None and self._joined.is_main
+
+    def separate_logs(self, callbacks: list[Any], undo: ExitStack) -> None:
+        """Before ``fit`` opens them, keep this node's log files apart from those of other nodes."""
+        node = node_name(self._options.get("learner_id"))
+        for callback in callbacks if self._manages_outputs else ():
+            if isinstance(callback, keras.callbacks.CSVLogger):
+                folder, name = os.path.split(callback.filename)
+                stem, extension = os.path.splitext(callback.filename)  # noqa: PTH122 - or a URL
+                suffix = suffix_for(folder, name, self._mailbox, node, undo)
+                callback.filename = stem + suffix + extension
+            elif isinstance(callback, keras.callbacks.TensorBoard) and (
+                suffix := suffix_for(callback.log_dir, "", self._mailbox, node, undo)
+            ):
+                callback.log_dir += f"/{suffix}"
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for a checkpoint; empty after the node has left the run."""
@@ -291,6 +320,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             statement=planned_session.statement_of(self._job(plan), plan, fingerprint),
         )
         self.session = session
+        self._joined = session
         fit.session = session
         fit.has_joined = True
         fit.averaged_samples = session.samples_seen

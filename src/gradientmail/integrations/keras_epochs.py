@@ -42,6 +42,10 @@ class Node(Protocol):
         """Join the run if that is possible yet. ``fit`` would go on with ``epoch``."""
         ...
 
+    def separate_logs(self, callbacks: list[Any], undo: ExitStack) -> None:
+        """Keep this node's log files apart from those of other nodes."""
+        ...
+
     def run_batches(self) -> tuple[float, float]:
         """Return the batches that all nodes have trained on, and their number at the run's end."""
         ...
@@ -147,7 +151,7 @@ class KerasEpochs(keras.callbacks.Callback):
 
 @cache
 def follow_runs() -> None:
-    """Wrap ``Model.fit``. A call without our callback, or without its data, is not affected."""
+    """Wrap ``Model.fit``. A call without our callback is not affected."""
     method = keras.Model.fit
     signature = inspect.signature(method)
 
@@ -159,9 +163,12 @@ def follow_runs() -> None:
         callbacks = keras.tree.flatten(arguments["callbacks"])
         node = next((callback for callback in callbacks if isinstance(callback, Node)), None)
         has_epochs = arguments["initial_epoch"] < arguments["epochs"]
-        if node is None or not (isinstance(arguments["x"], ShardedData) and has_epochs):
+        if node is None:
             return method(*args, **kwargs)
         with ExitStack() as undo:
+            node.separate_logs(callbacks, undo)
+            if not (isinstance(arguments["x"], ShardedData) and has_epochs):
+                return method(*args, **kwargs)
             undo.callback(setattr, node, "run_epochs", None)
             node.run_epochs = KerasEpochs(node, arguments, undo)
             return method(*call.args, **call.kwargs)

@@ -19,13 +19,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gradientmail.integrations.common.log_claims import INNER
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.session.lookup import run_id_in
 
 CLAIM = "_gradientmail-"
 """The prefix of a claim's file name. The run's id follows it."""
-INNER = "_node-"
 
 type AskFirstRank = Callable[[Callable[[], Any]], Any]
 """Calls a function on the trainer's first rank, and returns its result on all ranks."""

@@ -37,6 +37,7 @@ class CallbackOptions:
     sweep: Sweep | None = None
     trial: Trial | None = None
     """The trial that ``for_training`` has chosen."""
+    manage_outputs: bool = True
 
     @classmethod
     def checked(
@@ -49,6 +50,7 @@ class CallbackOptions:
         deal: bool | str = True,
         resume: bool = True,
         sweep: bool | Sweep = False,
+        manage_outputs: bool = True,
     ) -> Self:
         """Raise ``TypeError`` or ``ValueError`` now, before the script loads a large model."""
         known = inspect.signature(Session).parameters.keys() - FROM_THE_TRAINER
@@ -71,7 +73,17 @@ class CallbackOptions:
         trials = Sweep(mailbox) if sweep and not isinstance(sweep, Sweep) else sweep or None
         if trials is None:
             keywords["restart"] = after_looking(mailbox, keywords.get("restart", False))
-        return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume, trials)
+        deal = checked_deal(deal)
+        return cls(
+            mailbox,
+            count,
+            is_planned,
+            keywords,
+            deal,
+            resume,
+            trials,
+            manage_outputs=manage_outputs,
+        )
 
     def for_training(self, ask: Callable[[Callable[[], Any]], Any]) -> Self:
         """Return the options for the next training. ``ask`` calls a function on the first rank."""

@@ -30,6 +30,7 @@ from gradientmail.integrations.common.options import CallbackOptions, as_fine_tu
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.own_limit import fail_at_own_limit, tell_of_rest
 from gradientmail.integrations.common.planned_session import PlannedSession, statement_of
+from gradientmail.integrations.common.run_position import RunPosition
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample
 from gradientmail.node.causes import SIGNAL_STATUS, UNFINISHED_STATUS
@@ -177,6 +178,8 @@ class TrainerSession:
         """The open session; None after training."""
         self._evaluated: PlannedSession | None = session
         """The session that receives evaluation results, the last of them after ``close``."""
+        self._joined = session
+        self.run_position = RunPosition(session.job)
         self.joined_at = session.rounds_seen
         self._length = session.job.length
         self._unit = session.job.count
@@ -212,6 +215,11 @@ class TrainerSession:
         """Return the run's id. Only the first rank may call it."""
         store = None if self.session is None else worker_of(self.session).store
         return run_id_in(self.arguments.mailbox if store is None else store)
+
+    @property
+    def is_main(self) -> bool:
+        """``Session.is_main``, also after leaving."""
+        return self._joined.is_main
 
     @property
     def is_stage(self) -> bool:
@@ -355,16 +363,19 @@ class TrainerSession:
         return self.repeats_early_stop
 
     def _update_position(self, session: Session) -> None:
-        if self.position is None:
-            return
-        if self._ranks == 1 or self._unit == "trainer":
-            self.position.update(self._own_steps, self._own_samples * self._readers)
+        if self.position is None or self._ranks == 1 or self._unit == "trainer":
+            samples = self._own_samples * self._readers
         elif session.progress != self._gathered_at:  # ``step`` has just synchronized the ranks
             self._gathered_at = session.progress
             group = self._options.get("group")
             counts = [0] * dist.get_world_size(group)
             dist.all_gather_object(counts, self._own_samples if self._is_reader else 0, group)
-            self.position.update(self._own_steps, sum(counts))
+            samples = sum(counts)
+        else:
+            return
+        if self.position is not None:
+            self.position.update(self._own_steps, samples)
+        self.run_position.count(self._own_steps, samples)
 
     def _unit_of(self, counted: int | Tensor) -> str:
         """Name what the counter has counted, for a message."""
@@ -428,6 +439,7 @@ class TrainerSession:
         self.is_stopped = worker_of(session).run_state.stop_reason is StopReason.STOPPED
         self._metrics[ROUND] = session.rounds_seen
         self.last_progress = session.progress or 0.0
+        self.run_position.update()
         if session.holds_commit:
             self._commit = WeightSample(self._model)
             self.closed_at = session.rounds_seen

@@ -1,24 +1,32 @@
 """Adds ``GradientMailCallback`` to a Lightning ``Trainer`` under ``gradientmail run``."""
 
+from contextlib import ExitStack
 from typing import Any
 
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.integrations.launch import trainings
 from gradientmail.integrations.launch.deepspeed import adapt_config
 from gradientmail.integrations.lightning_trainer.hooks import uses_deepspeed
+from gradientmail.integrations.lightning_trainer.loggers import BeforeFit
 
 
-class LaunchHooks:
+class LaunchHooks(BeforeFit):
     """A Lightning callback that adds ``GradientMailCallback``, unless the trainer has one.
 
     An entry point cannot decide that, since it sees neither the trainer nor the module.
     """
 
     def __init__(self, callback_class: type) -> None:
+        super().__init__()
         self._callback_class = callback_class
         self._added: Any = None
         self._stop_on: list[int] = []
         self._has_joined = False
+
+    def before_fit(self, trainer: Any, undo: ExitStack) -> None:
+        """Act for the callback that ``setup`` will add."""
+        if not any(isinstance(callback, self._callback_class) for callback in trainer.callbacks):
+            trainings.make_callback(self._callback_class, []).before_fit(trainer, undo)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Add the callback after this one, before the trainer loads its checkpoint."""

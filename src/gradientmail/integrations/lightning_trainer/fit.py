@@ -20,6 +20,7 @@ from gradientmail.integrations.lightning_trainer.data import (
     release_streams,
 )
 from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
+from gradientmail.integrations.lightning_trainer.loggers import LightningCurves
 from gradientmail.integrations.lightning_trainer.run_average import RunAverage, run_averages
 from gradientmail.session.loop.schedulers import RunSchedule, rate_of
 from gradientmail.utils import child_processes, stop_signals
@@ -106,6 +107,9 @@ class Fit:
         )
         self.trainer_session.shows_progress = trainer.progress_bar_callback is not None
         self._was_finished = self.trainer_session.stopping
+        self.curves: LightningCurves | None = None
+        if preparation.arguments.manage_outputs:
+            self.curves = LightningCurves(trainer, self.trainer_session.run_position)
 
     def begin(self, trainer: Any, state: dict[str, Any]) -> None:
         """Restore the session's ``state`` from a checkpoint, and hook into the trainer."""
@@ -235,6 +239,8 @@ class Fit:
         # Lightning has divided each loss by ``accumulate_grad_batches``.
         scale = trainer.accumulate_grad_batches / max(len(losses), 1)
         self.trainer_session.step(sum(losses) * scale if losses else None)
+        if self.curves is not None:
+            self.curves.end_step(trainer)
         if self.trainer_session.repeats_early_stop:
             self._checkpoints.keep_result(self.trainer_session)
         in_use = [config.scheduler for config in trainer.lr_scheduler_configs]

@@ -1,7 +1,8 @@
 """All uses of Lightning's private API, and checks that it is still there.
 
 Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, or to
-have ``ModelCheckpoint`` save once more after the commit has arrived.
+have ``ModelCheckpoint`` save once more after the commit has arrived. Nor does a logger show all its
+arguments.
 """
 
 import math
@@ -15,6 +16,12 @@ from gradientmail.utils.private_names import require
 type ResumeAt = Literal["batch", "epoch"] | None
 
 TESTED = "2.4 to 2.6"
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+FILE_LOGGERS = {
+    "CSVLogger": ("prefix", "flush_logs_every_n_steps"),
+    "TensorBoardLogger": ("prefix", "log_graph", "default_hp_metric", "sub_dir"),
+}
+"""The loggers that write into a folder, and the arguments that they keep under private names."""
 OF_FIT_LOOP = (
     "_can_stop_early",
     "_combined_loader._flattened",
@@ -50,8 +57,29 @@ def is_a(callback: object, name: str) -> bool:
 
 def callback_classes(name: str) -> tuple[Any, ...]:
     """The public callback of that ``name`` in each imported package whose version has it."""
-    modules = map(sys.modules.get, ("lightning.pytorch.callbacks", "pytorch_lightning.callbacks"))
+    modules = map(sys.modules.get, (f"{package}.callbacks" for package in PACKAGES))
     return tuple(getattr(module, name) for module in modules if hasattr(module, name))
+
+
+def _file_logger_class(logger: object) -> Any:
+    """Return the class among ``FILE_LOGGERS`` that ``logger`` is an instance of, or None."""
+    modules = filter(None, (sys.modules.get(f"{package}.loggers") for package in PACKAGES))
+    classes = (getattr(module, name) for module in modules for name in FILE_LOGGERS)
+    return next((kind for kind in classes if isinstance(logger, kind)), None)
+
+
+def has_fixed_folder(logger: object) -> bool:
+    """Whether ``logger`` writes files, and will not look for an unused version when it opens."""
+    return _file_logger_class(logger) is not None and getattr(logger, "_version", 0) is not None
+
+
+def set_version(logger: Any, version: str) -> None:
+    """Initialize a file logger again with another version, so the script's references follow."""
+    kind = _file_logger_class(logger)
+    kept = vars(logger)
+    options = {name: kept[f"_{name}"] for name in FILE_LOGGERS[kind.__name__] if f"_{name}" in kept}
+    options |= kept.get("_kwargs", {})
+    kind.__init__(logger, logger.save_dir, name=logger.name, version=version, **options)
 
 
 def train_loaders(trainer: Any) -> list[Any]:

@@ -3,24 +3,29 @@
 A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
 from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
 trainer that calls it, and wraps six of the trainer's methods during training. If the trainer's
-constructor gets the callback, it also wraps ``train``.
+constructor gets the callback, it also wraps ``train``. Logging and pushing go on after training, so
+those are wrapped in their classes.
 """
 
+import weakref
 from contextlib import ExitStack
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
+from transformers.trainer_callback import CallbackHandler
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.counting import Count
+from gradientmail.integrations.common.log_claims import node_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
+from gradientmail.integrations.common.run_position import RUN_SAMPLES, RUN_STEP
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
-from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers import curves, hub, internals
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     checkpoint_to_load_manually,
@@ -57,6 +62,8 @@ class GradientMailCallback(TrainerCallback):
             ``trial-1``, and so on.
         model_files: whether the run keeps the model's configuration and tokenizer, for
             ``gradientmail export``.
+        manage_outputs: whether the loggers get the run's step and totals, TensorBoard's files go to
+            a subfolder ``_node-NAME``, and only the main node pushes to the Hub, after training.
         options: passed to ``Session``.
 
     """
@@ -64,6 +71,8 @@ class GradientMailCallback(TrainerCallback):
     _trainer_session: TrainerSession | None = None
     """Manages the session of the latest call of ``train``."""
     _training: TrainCall | None = None
+    _state: weakref.ref[Any] | None = None
+    """The ``TrainerState`` of that call, if the callback manages its outputs."""
     _stores_files = True
     _current: CallbackOptions | None = None
     """The options of the ``train`` call that is under way."""
@@ -81,17 +90,25 @@ class GradientMailCallback(TrainerCallback):
         resume: bool = True,
         sweep: bool = False,
         model_files: bool = True,
+        manage_outputs: bool = True,
         **options: Any,
     ) -> None:
         self._arguments = CallbackOptions.checked(
-            mailbox, count, total_samples, options, deal=deal, resume=resume, sweep=sweep
+            mailbox,
+            count,
+            total_samples,
+            options,
+            deal=deal,
+            resume=resume,
+            sweep=sweep,
+            manage_outputs=manage_outputs,
         )
         self._stores_files = model_files
         offer_checkpoints()
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, which has not joined."""
-        return vars(self) | {"_trainer_session": None, "_training": None}
+        return vars(self) | {"_trainer_session": None, "_training": None, "_state": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(upgrade.pickled_callback(state, CallbackOptions))
@@ -100,6 +117,11 @@ class GradientMailCallback(TrainerCallback):
     def session(self) -> Session | None:
         """The open session; None before and after training."""
         return self._trainer_session.session if self._trainer_session else None
+
+    @property
+    def is_main(self) -> bool:
+        """``Session.is_main``, during and after training. It is False before."""
+        return self._trainer_session is not None and self._trainer_session.is_main
 
     @property
     def stop_signal(self) -> int | None:
@@ -117,6 +139,8 @@ class GradientMailCallback(TrainerCallback):
         """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
         self._current = self._arguments.for_training(ask)
+        if self._current.manage_outputs:
+            curves.separate_logs(trainer, node_name(self._current.session.get("learner_id")))
         if saved := checkpoint_to_load_manually(trainer, self._current, choice):
             self._requested = saved
             if args:
@@ -179,6 +203,10 @@ class GradientMailCallback(TrainerCallback):
             raise
         self._training = training
         self._trainer_session = training.trainer_session
+        if arguments.manage_outputs:
+            _wrap_outputs()
+            self._state = weakref.ref(state)
+            hub.tell_of_pushes(trainer)
         # Put this callback after the others, so that it sees their requests to stop, but before
         # those that print. Make a new list, because the trainer is iterating over the old one.
         trainer.callback_handler.callbacks = sorted(
@@ -214,6 +242,8 @@ class GradientMailCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Shorten the line that is printed next."""
+        for name in (RUN_STEP, RUN_SAMPLES):
+            kwargs["logs"].pop(name, None)
         if self._training is not None:
             self._training.shorten(kwargs["logs"])
             self._training.check_stop(args, state, control)
@@ -243,3 +273,35 @@ def offer_checkpoints() -> None:
         return method(trainer, *args, **kwargs)
 
     Trainer.train = train  # type: ignore[method-assign, bad-assignment]
+
+
+def _managing(callbacks: list[Any], state: Any) -> TrainerSession | None:
+    """Return the session that manages the outputs of the training with this ``state``, if any."""
+    for callback in callbacks:
+        if isinstance(callback, GradientMailCallback) and (trained := callback._state):  # noqa: SLF001
+            return callback._trainer_session if trained() is state else None  # noqa: SLF001
+    return None
+
+
+@cache
+def _wrap_outputs() -> None:
+    """Wrap the methods that log and push. A trainer without our callback is not affected."""
+    log_method = CallbackHandler.on_log
+    push_method = Trainer.push_to_hub
+
+    @wraps(log_method)
+    def on_log(self: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            if session := _managing(self.callbacks, state):
+                position = session.run_position
+                stack.enter_context(curves.as_of_run(position, self.callbacks, state, logs))
+            return log_method(self, args, state, control, logs, **kwargs)
+
+    @wraps(push_method)
+    def push_to_hub(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if session := _managing(trainer.callback_handler.callbacks, trainer.state):
+            return hub.push(push_method, trainer, session, *args, **kwargs)
+        return push_method(trainer, *args, **kwargs)
+
+    CallbackHandler.on_log = on_log  # type: ignore[method-assign, bad-assignment]
+    Trainer.push_to_hub = push_to_hub  # type: ignore[method-assign, bad-assignment]

@@ -14,7 +14,7 @@ from gradientmail.events.metrics import PREFIX
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.trainer_session import TrainerPlan, TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
-from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers import hub, internals
 from gradientmail.integrations.transformers.best import load_best, own_metric
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
@@ -388,7 +388,8 @@ class TrainCall:
         trainer = self._trainer
         self._saved_at = trainer.state.global_step
         self._checkpoints.before_saving(self.trainer_session)
-        result = method(*args, **kwargs)
+        with hub.saving_checkpoint(trainer, self.trainer_session):
+            result = method(*args, **kwargs)
         is_open = self.trainer_session.session is not None
         if (
             is_open
