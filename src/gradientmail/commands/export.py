@@ -5,7 +5,7 @@ import asyncio
 import shutil
 import tempfile
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,8 +25,16 @@ from gradientmail.commands.models import target
 from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.fingerprints import differs
-from gradientmail.commands.models.like import ADAPTER_FOLDER, Like, WeightFile, has_lora, read_like
+from gradientmail.commands.models.like import (
+    ADAPTER_FOLDER,
+    Like,
+    WeightFile,
+    has_lora,
+    other_files,
+    read_like,
+)
 from gradientmail.commands.models.parts import ADAPTER_CONFIG, MODULE_LISTS
+from gradientmail.commands.models.saved_names import SavedNames
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.errors import ProtocolError
@@ -90,11 +98,19 @@ async def _export(arguments: argparse.Namespace, kept: Path) -> None:
     folder = out.parent if is_one_file else out
     source = arguments.like
     if source is not None:
-        like = read_like(source, contents)
+        with suppress(ProtocolError):  # most models need none of the run's files
+            model_files.unpack(await model_files.read(exchange.mailbox), kept)
+        like = read_like(source, contents, SavedNames.read(kept))
     elif not is_one_file and (packed := await model_files.read(exchange.mailbox)):
         source = kept
         model_files.unpack(packed, kept)
-        like = _like_the_runs_files(kept, contents)
+        has_model = any(kept.rglob("*.safetensors")) or (kept / "config.json").exists()
+        like = (
+            _like_the_runs_files(kept, contents)
+            if has_model
+            else _without_like(contents, out, folder)
+        )
+        like = replace(like, files=other_files(kept, kept.rglob("*")))
     else:
         like = _without_like(contents, out, folder)
     target.check_target(out, folder, source)
@@ -144,7 +160,7 @@ def _like_the_runs_files(folder: Path, contents: Contents) -> Like:
         "alone, export to a file NAME.safetensors"
     )
     try:
-        like = read_like(folder, contents)
+        like = read_like(folder, contents, SavedNames())
     except (ValueError, ProtocolError) as error:
         reason = str(error).replace(str(folder), "the saved model").partition(". ")[0]
         raise ValueError(f"the run alone gives no model that loads: {reason}. {advice}") from None

@@ -20,6 +20,8 @@ LIMIT = 128 * 2**20
 """The most bytes of all files, before compression."""
 UNTRAINED_LIMIT = 16 * 2**20
 """A model's untrained tensors are kept if together they have at most this many bytes."""
+SAVED_NAMES = "gradientmail.names.json"
+"""The packed file that says which tensors the model's library saves under other names."""
 LEFT_OUT = re.compile(r".*\.(md|bin|pt|pth|pkl)")
 """A model card may quote the training data, and the others are pickles."""
 CREDENTIAL = re.compile(

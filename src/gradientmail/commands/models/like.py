@@ -14,7 +14,8 @@ from gradientmail.commands.models.parts import (
     Part,
     find_parts,
 )
-from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, match, untrained_of
+from gradientmail.commands.models.saved_names import SavedNames
+from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, untrained_of
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
 from gradientmail.utils.safetensors_file import SavedTensor
@@ -25,6 +26,8 @@ WEIGHTS += (".gguf", ".tflite", ".mlmodel", ".keras", ".nemo")
 NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data", "weights.npz", ".bak", "~")
 COPIED = ("[!.]*", "additional_chat_templates/*")
 """The files of a model, and of each of its modules that has a subfolder."""
+PROCESSOR_CONFIGS = ("tokenizer_config.json", "preprocessor_config.json")
+"""These mark a subfolder without weights as a part of the model's processor."""
 OUR_FILES = (layout.MANIFEST, "_gradientmail-*", "gradientmail.*")
 """These mark a folder as a mailbox, as a node's own, or as a checkpoint. An export is none."""
 ADAPTER_NAME = r"\.modules_to_save\.[^.]+|(\.lora_\w+)\.(?!weight$|bias$)[^.]+|\.default\b"
@@ -64,7 +67,7 @@ class Like:
     warnings: Sequence[str] = ()
 
 
-def read_like(folder: Path, contents: Contents) -> Like:
+def read_like(folder: Path, contents: Contents, saved_names: SavedNames) -> Like:
     """Match a folder with the run.
 
     Raises ``ValueError`` if it holds another model, and ``ProtocolError`` if it is incomplete.
@@ -79,7 +82,7 @@ def read_like(folder: Path, contents: Contents) -> Like:
     files: dict[Path, Path] = {}
     for part in parts:
         names = _adapter_names(part, contents) if part.is_adapter else part.names
-        found = match(contents, part.saved, names)
+        found = saved_names.match(contents, part.saved, names)
         # Loading rebuilds tables and masks, but no weights.
         lacking = [name for name in found.absent if name.rpartition(".")[2] == "weight"]
         if has_modules:
@@ -93,7 +96,8 @@ def read_like(folder: Path, contents: Contents) -> Like:
                 WeightFile(part.folder.relative_to(folder), part.stem, found.names, copied)
             )
         warnings += _warnings(part.folder, found, lacking)
-        files |= {path.relative_to(folder): path for path in _other_files(part.folder)}
+        for inner in (part.folder, *filter(_is_of_processor, part.folder.iterdir())):
+            files |= other_files(folder, (path for each in COPIED for path in inner.glob(each)))
     return Like(weights, files, warnings)
 
 
@@ -102,12 +106,16 @@ def has_lora(names: Iterable[str]) -> bool:
     return any(".lora_" in name for name in names)
 
 
-def _other_files(folder: Path) -> Iterator[Path]:
-    for pattern in COPIED:
-        for path in folder.glob(pattern):
-            is_ours = any(map(path.match, OUR_FILES))
-            if path.is_file() and not path.name.endswith(NOT_COPIED) and not is_ours:
-                yield path
+def other_files(folder: Path, paths: Iterable[Path]) -> dict[Path, Path]:
+    """The files among ``paths`` that an export copies, by their paths relative to ``folder``."""
+    files = (path for path in paths if path.is_file() and not path.name.endswith(NOT_COPIED))
+    return {path.relative_to(folder): path for path in files if not any(map(path.match, OUR_FILES))}
+
+
+def _is_of_processor(folder: Path) -> bool:
+    names = [path.name for path in folder.glob("*")]
+    has_weights = any(name.endswith(WEIGHTS) for name in names)
+    return any(name in PROCESSOR_CONFIGS for name in names) and not has_weights
 
 
 def _adapter_names(part: Part, contents: Contents) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 ``Trainer`` has no public way to tell a callback its trainer or its checkpoint, to take batches from
 it, to call it before a checkpoint is written, to load the best checkpoint again, or to begin its
-logs at another step.
+logs at another step. Nor does a model tell under which names it is saved.
 """
 
 import inspect
@@ -70,3 +70,13 @@ def reset_log_baselines(trainer: Any) -> None:
 def load_best_model(trainer: Any) -> None:
     """Load ``trainer.state.best_model_checkpoint``."""
     getattr(trainer, LOAD_BEST_MODEL)()
+
+
+def as_saved(model: Any, tensors: dict[str, Any]) -> dict[str, Any]:
+    """Return ``tensors`` as ``save_pretrained`` would rename and convert them, if that is known."""
+    try:
+        from transformers.core_model_loading import revert_weight_conversion
+
+        return revert_weight_conversion(model, dict(tensors))
+    except Exception:  # version 4 has none, and a conversion may need other tensors, or values
+        return tensors

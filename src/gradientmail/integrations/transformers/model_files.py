@@ -1,5 +1,6 @@
 """Stores a model's configuration and tokenizer in its run, so that an export needs nothing else."""
 
+import json
 import random
 import tempfile
 from pathlib import Path
@@ -15,13 +16,15 @@ from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange import layout, model_files
 from gradientmail.integrations.common.trainer_session import TrainerSession
+from gradientmail.integrations.transformers import internals
 from gradientmail.session.lookup import read_run
 
 
 def store_model_files(trainer: Any, trainer_session: TrainerSession) -> None:
     """Store the files unless the run has them for this job. A failure only costs a warning."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
-    if not (trainer.is_world_process_zero() and hasattr(model, "save_pretrained")):
+    has_files = hasattr(model, "save_pretrained") or _processor_of(trainer) is not None
+    if not (trainer.is_world_process_zero() and has_files):
         return
     mailbox = trainer_session.arguments.mailbox
     session = trainer_session.session
@@ -61,11 +64,40 @@ def _packed(trainer: Any, model: Any) -> bytes | None:
         torch.random.fork_rng(devices=[]),
     ):
         generator = random.getstate()  # a model card draws examples
-        model.save_pretrained(folder, **({"state_dict": dict(untrained)} if is_plain else {}))
+        if is_plain:  # under the names that the run has for the trained tensors
+            model.save_pretrained(folder, state_dict=dict(untrained), save_original_format=False)
+            if not is_sharded and (saved_names := _saved_names(model)):
+                Path(folder, model_files.SAVED_NAMES).write_text(json.dumps(saved_names))
+        elif hasattr(model, "save_pretrained"):
+            model.save_pretrained(folder)
         random.setstate(generator)
-        if trainer.processing_class is not None:
-            trainer.processing_class.save_pretrained(folder)
+        if (processor := _processor_of(trainer)) is not None:
+            processor.save_pretrained(folder)
         return model_files.pack(Path(folder), names)
+
+
+def _processor_of(trainer: Any) -> Any:
+    """Return the tokenizer or processor that ``Trainer.save_model`` would save, if any."""
+    if trainer.processing_class is not None:
+        return trainer.processing_class
+    tokenizer = getattr(trainer.data_collator, "tokenizer", None)
+    return tokenizer if hasattr(tokenizer, "save_pretrained") else None
+
+
+def _saved_names(model: Any) -> dict[str, Any]:
+    """Return the fields of ``SavedNames``; empty if the model saves its own names."""
+    own = {
+        name: torch.empty(tensor.shape, device="meta")
+        for name, tensor in model.state_dict().items()
+        if isinstance(tensor, torch.Tensor)
+    }
+    saved = {id(tensor): name for name, tensor in internals.as_saved(model, own).items()}
+    renamed = {name: saved[id(each)] for name, each in own.items() if id(each) in saved}
+    converted = {
+        name: list(internals.as_saved(model, {name: own[name]})) for name in own.keys() - renamed
+    }
+    renamed = {name: new for name, new in renamed.items() if new != name}
+    return {"renamed": renamed, "converted": converted} if renamed or converted else {}
 
 
 def _small_untrained(model: Any) -> dict[str, torch.Tensor]:
