@@ -3,6 +3,8 @@
 import json
 import os
 import pty
+import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from tests.forked import PATIENCE
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -225,3 +228,23 @@ def test_the_command_has_the_terminal_and_gets_no_second_ctrl_c():
                 pass
             node.send_signal(signal.SIGUSR1)
             assert node.wait(60) == 11
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, only Python processes are found")
+def test_killing_it_kills_all_processes_of_its_command():
+    rank = "import os, time; os.setsid(); print('ready', flush=True); time.sleep(600)"
+    command = ["sh", "-c", '(sleep 600 &); "$0" -c "$1"; sleep 600', sys.executable, rank]
+    with started(*RUN, *command) as process:
+        process.kill()
+        assert select.select([process.stdout], [], [], PATIENCE / 4)[0], "a process lives on"
+        assert process.stdout.read() == ""
+
+
+def test_as_a_containers_first_process_it_reaps_orphans():
+    container = ["unshare", "-rpf", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*container, "true"], check=False).returncode:
+        pytest.skip("this user cannot make a namespace of processes")
+    # The entry in /proc lasts until the orphan is reaped.
+    script = """orphan=$(sh -c 'sleep 0.1 > /dev/null & echo $!')
+    for _ in $(seq 600); do [ -e /proc/$orphan ] || exit 7; sleep 0.05; done"""
+    assert subprocess.run([*container, *RUN, "sh", "-c", script], check=False).returncode == 7

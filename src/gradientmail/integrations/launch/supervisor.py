@@ -20,6 +20,7 @@ from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events.terminal import write_line
 from gradientmail.integrations.launch import VARIABLE
 from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.integrations.launch.watchdog import watched
 from gradientmail.node.causes import STOPPED_STATUS
 
 POLL_SECONDS = 0.1
@@ -47,7 +48,7 @@ async def supervise(command: Sequence[str], callback_arguments: dict[str, Any]) 
     Raises ``GradientMailError`` if the command succeeds without a trainer that has joined, and
     ``TrainingIncomplete`` if the run lacks much of its training.
     """
-    with _temporary_folder() as folder:
+    with _temporary_folder() as folder, watched(folder):
         folder.write_arguments(callback_arguments)
         status = await _Command(command, folder).wait()
         if failure := folder.read_failure():
@@ -124,6 +125,8 @@ class _Command:
         """Wait for the command and for its trainers, which may outlive their launcher."""
         while self._process.poll() is None or self._folder.living("joined"):
             await asyncio.sleep(POLL_SECONDS)
+            if os.getpid() == 1:
+                self._reap_orphans()
             if self._stop_signal:
                 self._stop_next_processes()
             elif self._awaits_trainer:
@@ -133,6 +136,14 @@ class _Command:
             return 128 + self._stop_signal
         status = self._process.wait()
         return status if status >= 0 else 128 - status
+
+    def _reap_orphans(self) -> None:
+        """A container's first process inherits all orphans, which stay zombies until it waits."""
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG)) != (0, 0):
+                process_id, status = ended
+                if process_id == self._process.pid and self._process.returncode is None:
+                    self._process.returncode = os.waitstatus_to_exitcode(status)
 
     def _warn_if_alone(self) -> None:
         """The command is not stopped: its steps may only prepare the model for a trainer."""
