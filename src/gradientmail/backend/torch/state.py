@@ -6,13 +6,16 @@ from contextlib import suppress
 from typing import Any
 
 from gradientmail.backend.numpy.chunks import Values
-from gradientmail.backend.state import Checksum, dtype_name, folded
+from gradientmail.backend.state import COLUMNS, Checksum, dtype_name, folded
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.model import stored_once
 from gradientmail.backend.torch.names import Place, modules
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of, stored, whole_shape
 
 _WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+SATURATING = ("mps",)
+"""The devices on which a sum of integers may stop at its dtype's limit, instead of wrapping."""
+_ELEMENTS_AT_ONCE = 4096 * COLUMNS
 
 
 def own_attribute(module: Any, name: str) -> Any:
@@ -45,9 +48,20 @@ def checksum_of(tensor: Tensor | None) -> Checksum | None:
     with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
         values = stored(tensor)
         if dtype_name(values.dtype) and (values.untyped_storage().nbytes() or not values.numel()):
-            sums = torch.cat(folded(_words(values))).cpu().numpy()
+            sums = _folded(_words(values)).numpy()
             return Checksum(dtype_name(values.dtype), whole_shape(tensor), zlib.crc32(sums))
     return None
+
+
+def _folded(words: Tensor) -> Tensor:
+    """Return both results of ``folded`` as one tensor on the host."""
+    if words.device.type not in SATURATING:
+        return torch.cat(folded(words)).cpu()
+    total = words.new_zeros(COLUMNS, dtype=torch.int64)
+    for piece in words.split(_ELEMENTS_AT_ONCE):
+        total += folded(piece.long())[0]
+    rest = words[len(words) - len(words) % COLUMNS :]
+    return torch.cat([total.cpu().to(words.dtype), rest.cpu()])
 
 
 def read(tensor: Tensor) -> Values:
