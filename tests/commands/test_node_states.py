@@ -141,7 +141,7 @@ class Play:
         is_recent = {name: now() - at < NOTICED_SECONDS for name, (_, at) in self.dead.items()}
         if any(is_recent.values()):
             faults = [fault for fault in faults if "No round was committed" not in fault.text]
-        named = {fault.command[-1] if fault.command else fault.text: fault for fault in faults}
+        named = {fault.node if fault.command else fault.text: fault for fault in faults}
         assert self.blamed <= named.keys() <= self.dead.keys()
         self.blamed = set(named)
         for name, (how, _) in self.dead.items():

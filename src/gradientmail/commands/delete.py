@@ -23,6 +23,7 @@ from gradientmail.commands.runs.summary import (
     read_summary,
 )
 from gradientmail.errors import GradientMailError
+from gradientmail.events.advice import advised
 from gradientmail.events.base import shown_learners
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.liveness import Liveness
@@ -53,7 +54,7 @@ async def run(arguments: argparse.Namespace) -> int:
     exchange = await open_exchange(url)
     if not await holds_run(exchange):
         raise GradientMailError(
-            f"there is no run in {url}; gradientmail list shows the runs in its subfolders"
+            f"there is no run in {url}. To see the runs in its subfolders: {advised('list', url)}"
         )
     if not (arguments.yes or (sys.stdin is not None and sys.stdin.isatty())):
         raise ValueError(
@@ -80,7 +81,7 @@ def _refuse(alive: list[str], url: str) -> None:
     if alive:
         raise GradientMailError(
             f"{url} has live nodes: {shown_learners(alive)}. Stop them first, for example with "
-            "gradientmail stop"
+            + advised("stop", url)
         )
 
 

@@ -104,13 +104,7 @@ async def _export(arguments: argparse.Namespace, kept: Path) -> None:
     elif not is_one_file and (packed := await model_files.read(exchange.mailbox)):
         source = kept
         model_files.unpack(packed, kept)
-        has_model = any(kept.rglob("*.safetensors")) or (kept / "config.json").exists()
-        like = (
-            _like_the_runs_files(kept, contents)
-            if has_model
-            else _without_like(contents, out, folder)
-        )
-        like = replace(like, files=other_files(kept, kept.rglob("*")))
+        like = _with_the_runs_files(kept, contents, out)
     else:
         like = _without_like(contents, out, folder)
     target.check_target(out, folder, source)
@@ -151,6 +145,13 @@ async def _export(arguments: argparse.Namespace, kept: Path) -> None:
     has_config = any((out / name).exists() for name in configurations)
     if not is_one_file and not has_config and not has_lora(tensor.name for tensor in tensors):
         print("from_pretrained also needs a config.json: pass a folder that has one as --like")
+
+
+def _with_the_runs_files(kept: Path, contents: Contents, out: Path) -> Like:
+    """Take all files that the run has kept. For a plain module, those are only a tokenizer."""
+    has_model = any(kept.rglob("*.safetensors")) or (kept / "config.json").exists()
+    like = _like_the_runs_files(kept, contents) if has_model else _without_like(contents, out, out)
+    return replace(like, files=other_files(kept, kept.rglob("*")))
 
 
 def _like_the_runs_files(folder: Path, contents: Contents) -> Like:

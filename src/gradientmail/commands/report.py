@@ -19,6 +19,7 @@ from gradientmail.commands.base import (
 from gradientmail.commands.runs.charts import as_html, comparison_data, run_data
 from gradientmail.commands.runs.comparison import compare
 from gradientmail.commands.runs.history import MOST_RECORDS, History, read_history
+from gradientmail.events.advice import advised
 from gradientmail.events.base import counted
 
 
@@ -74,7 +75,7 @@ async def run(arguments: argparse.Namespace) -> int:
         notes += history.sampling_notes()
         if history.lost:
             lost = counted(history.lost, "record")
-            damage = f"{lost} missing or damaged: run gradientmail verify {history.url}"
+            damage = f"{lost} missing or damaged: run {advised('verify', history.url)}"
             notes.append(damage)
             warn(damage)
     data["notes"] = notes

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 
+from gradientmail.events.advice import advised
 from gradientmail.events.base import (
     Event,
     OfLearner,
@@ -458,9 +459,8 @@ class StopRequested(Event):
     def __str__(self) -> str:
         if self.round is None:
             return "the request to stop was withdrawn or postponed"
-        return (
-            f"the run will stop after round {self.round}. To keep training, use gradientmail stop "
-            "--cancel"
+        return f"the run will stop after round {self.round}. To keep training, use " + advised(
+            "stop", cancel=True
         )
 
 

@@ -3,6 +3,7 @@
 from logging import WARNING
 from typing import Literal
 
+from gradientmail.events.advice import NEW_RUN, NUMBER, THIS_RUN, advised
 from gradientmail.events.base import Event, event_class
 from gradientmail.events.spelling import as_user_writes
 
@@ -16,7 +17,7 @@ class TakenOut(Event):
     def __str__(self) -> str:
         return (
             f"{self.learner} was removed from the run, so its steps are not merged. To let it "
-            f"rejoin, use gradientmail stop <this run's address> --node {self.learner} --cancel"
+            f"rejoin, use {advised('stop', node=self.learner, cancel=True)}"
         )
 
 
@@ -33,7 +34,8 @@ class StopIgnored(Event):
             return (
                 "the run has had its last round, so this node's further steps are never "
                 "committed, and close() discards them. Leave the training loop when "
-                "session.stopping is true. To train on, use gradientmail fork --set total_samples=N"
+                "session.stopping is true. To train on, use "
+                + advised("fork", THIS_RUN, NEW_RUN, set={"total_samples": NUMBER})
             )
         return (
             f"this node is still training {self.steps} steps after the run was asked to stop. "
@@ -48,7 +50,7 @@ class EndNotStored(Event):
     def __str__(self) -> str:
         return (
             "the request to end the run is not stored yet, so the other nodes train on. This node "
-            "keeps trying until it has left. If it fails, stop the others with gradientmail stop"
+            f"keeps trying until it has left. If it fails, stop the others with {advised('stop')}"
         )
 
 
@@ -111,15 +113,20 @@ class RunResumed(Event):
 
     def __str__(self) -> str:
         state = {
-            "finished": "has reached its total_samples, so nothing is left to train. To train "
-            "further, use gradientmail fork --set total_samples=N",
-            "ended": "has ended, so nothing is left to train. To train "
-            "further, use gradientmail fork",
+            "finished": "has reached its total_samples, so nothing is left to train",
+            "ended": "has ended, so nothing is left to train",
             "stopped": "was stopped earlier; resuming, since that request is fulfilled",
             "idle": "had no active nodes; resuming",
         }[self.state]
         held = f"round {self.round}" if self.round >= 0 else "its initial weights"
-        return (
+        text = (
             f"the model's weights were replaced by the run's ({held}). The run in "
             f"{self.mailbox or 'this mailbox'} {state}. To start from scratch, use a new mailbox"
         )
+        if self.state == "finished":
+            fork = advised("fork", self.mailbox, NEW_RUN, set={"total_samples": NUMBER})
+        elif self.state == "ended":
+            fork = advised("fork", self.mailbox, NEW_RUN)
+        else:
+            return text
+        return f"{text}. To train further, use {fork}"

@@ -1,6 +1,5 @@
 """What in a run's state needs an operator's attention."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -8,6 +7,7 @@ from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.state import Status
+from gradientmail.events.advice import advised
 from gradientmail.events.base import counted, shown_names, shown_seconds
 from gradientmail.exchange.node_states import PAUSE_SECONDS
 
@@ -43,14 +43,16 @@ class Problem:
     text: str
     is_notice: bool = False
     """Whether a healthy run may show this too. A notice does not make ``status`` fail."""
-    command: tuple[str, ...] = ()
-    """The subcommand that ``text`` recommends, and its arguments other than the run's address."""
+    command: str = ""
+    """The subcommand that ``text`` recommends."""
+    node: str = ""
+    """The node that the command is about."""
 
     def command_line(self, url: str) -> str:
         """The recommended command for the run at ``url``, quoted for a shell; empty if none."""
         if not self.command:
             return ""
-        return shlex.join(["gradientmail", self.command[0], url, *self.command[1:]])
+        return advised(self.command, url, **({"node": self.node} if self.node else {}))
 
 
 def problems_of(status: Status, now: float) -> list[Problem]:
@@ -72,10 +74,6 @@ def problems_of(status: Status, now: float) -> list[Problem]:
         *_divergence(status),
         *_same_direction(status),
     ]
-
-
-def _removal(node: LearnerStatus) -> tuple[str, ...]:
-    return "stop", "--node", node.learner
 
 
 def _failures(status: Status) -> Iterator[Problem]:
@@ -101,7 +99,7 @@ def _missed(text: str, node: LearnerStatus, status: Status) -> Problem:
     advice = f"{text}. Start it again, or another node in its place"
     if not any(other.is_alive for other in status.learners):
         return Problem(advice)
-    return Problem(f"{advice}. To go on without it", command=_removal(node))
+    return Problem(f"{advice}. To go on without it", command="stop", node=node.learner)
 
 
 def _old_buffers(status: Status) -> Iterator[Problem]:
@@ -117,7 +115,7 @@ def _damage(status: Status) -> Iterator[Problem]:
     if status.damaged:
         rounds = shown_names([str(number) for number in status.damaged])
         text = f"Records are missing or damaged (round {rounds}). To check the whole run"
-        yield Problem(text, command=("verify",))
+        yield Problem(text, command="verify")
 
 
 def _attendance(status: Status) -> Iterator[Problem]:
@@ -161,7 +159,8 @@ def _guarded(status: Status) -> Iterator[Problem]:
                 f"Deltas of {node.learner} have a much larger norm than the others, and were "
                 f"scaled down or left out in {counted(rounds, 'recent round')}: check its "
                 f"learning rate{'' if is_over else '. To remove it'}",
-                command=() if is_over else _removal(node),
+                command="" if is_over else "stop",
+                node=node.learner,
             )
 
 
@@ -175,7 +174,8 @@ def _stragglers(status: Status) -> Iterator[Problem]:
             f"{_named(slow)}. If that was not just a pause, give the straggler smaller batches, "
             "or remove it",
             is_notice=True,
-            command=_removal(slow[0]),
+            command="stop",
+            node=slow[0].learner,
         )
 
 

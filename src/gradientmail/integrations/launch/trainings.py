@@ -9,6 +9,7 @@ from collections.abc import Callable
 from gradientmail import backend as backends
 from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events import JobCaution
+from gradientmail.events.advice import NEW_RUN, advised
 from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import print_from
 from gradientmail.events.spelling import use_flags
@@ -90,7 +91,7 @@ def refuse_second() -> None:
         raise GradientMailError(
             "this command starts a second training job, whose model would be overwritten by the "
             "result of the first. To give each job a run of its own, start the command with "
-            "gradientmail run <a new address> --sweep"
+            + advised("run", NEW_RUN, sweep=True)
         )
 
 

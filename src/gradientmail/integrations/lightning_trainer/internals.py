@@ -68,7 +68,7 @@ def _file_logger_class(logger: object) -> Any:
     return next((kind for kind in classes if isinstance(logger, kind)), None)
 
 
-def has_fixed_folder(logger: object) -> bool:
+def has_fixed_folder(logger: Any) -> bool:
     """Whether ``logger`` writes files, and will not look for an unused version when it opens."""
     return _file_logger_class(logger) is not None and getattr(logger, "_version", 0) is not None
 

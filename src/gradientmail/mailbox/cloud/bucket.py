@@ -15,6 +15,7 @@ from gradientmail.mailbox.bucket import Bucket, Content
 from gradientmail.mailbox.cloud.azure import azure_options
 from gradientmail.mailbox.cloud.errors import STATUS, CloudFailure
 from gradientmail.mailbox.parts import named_hash
+from gradientmail.mailbox.url_text import url_of
 from gradientmail.utils.lanes import Lanes
 
 SILENT_SECONDS = 30
@@ -41,9 +42,7 @@ class Address:
 
     def __str__(self) -> str:
         options = {"account": self.account, "endpoint": self.endpoint}
-        query = "&".join(f"{name}={value}" for name, value in options.items() if value)
-        folder = f"{self.scheme}://{self.bucket}/{self.prefix}"
-        return f"{folder}?{query}" if query else folder
+        return url_of(f"{self.scheme}://{self.bucket}/", self.prefix, options)
 
     def connect(self, upload_seconds: float = 0) -> Any:
         """A new store, with the credentials that obstore finds now."""

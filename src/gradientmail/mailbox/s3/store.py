@@ -28,6 +28,7 @@ from gradientmail.mailbox.s3.cautions import bucket_cautions
 from gradientmail.mailbox.s3.client import Addressing, Checksums, Options, require_boto3
 from gradientmail.mailbox.s3.leftovers import tidy
 from gradientmail.mailbox.transfers import read_object, side_by_side
+from gradientmail.mailbox.url_text import url_of
 
 BATCH = 1000
 """S3 deletes at most this many keys in one request."""
@@ -114,9 +115,16 @@ class S3Mailbox:
         )
 
     def __str__(self) -> str:
-        """The mailbox's URL, with the endpoint as its only option."""
-        query = f"?endpoint={self.endpoint_url}" if self.endpoint_url else ""
-        return f"s3://{self.bucket}/{self.prefix}{query}"
+        """The mailbox's URL, with its options but not a customer key."""
+        given = self._options
+        options = {
+            "endpoint": self.endpoint_url,
+            "region": given["region"],
+            "checksums": given["checksums"] != "when_supported" and given["checksums"],
+            "addressing": given["addressing"] != "auto" and given["addressing"],
+            **{name: each for name, each in given["parameters"].items() if "Customer" not in name},
+        }
+        return url_of(f"s3://{self.bucket}/", self.prefix, options)
 
     def __copy__(self) -> Self:
         """A copy that shares the threads and connections."""

@@ -23,6 +23,7 @@ from gradientmail.mailbox.ssh.program import host_name
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
+from gradientmail.mailbox.url_text import url_of
 from gradientmail.upgrade.checkpoints import pickled_ssh_mailbox
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.lanes import Lanes
@@ -80,7 +81,9 @@ class SshMailbox:
 
     def __str__(self) -> str:
         """The mailbox's URL."""
-        return str(self.address)
+        server = str(self.address).removesuffix(self.address.path)
+        connections = self._limit != DEFAULT_LIMIT and self._limit
+        return url_of(server, self.address.path, {"connections": connections})
 
     def __getstate__(self) -> tuple[RemoteFolder, bool, int]:
         """Pickle no connection."""

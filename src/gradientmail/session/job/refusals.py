@@ -1,9 +1,9 @@
 """The errors with which a run refuses a node. Each says how to continue."""
 
-import shlex
 from dataclasses import dataclass
 
 from gradientmail.errors import RunConfigMismatch
+from gradientmail.events.advice import NEW_RUN, NUMBER, advised
 from gradientmail.events.base import shown_names
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.events.texts import one_line
@@ -63,7 +63,7 @@ class Refusals:
         return self._error(
             f"{state}, so this script would train nothing, and get the old model.",
             "For a new or edited job, use a new address.",
-            f"To get the run's model: {self._command('export')} model.safetensors",
+            f"To get the run's model: {advised('export', self.address, 'model.safetensors')}",
             self._fork_advice() if self.is_finished else go_on,
             f"If this is a late or restarted node of the same job, pass {restart}. It then loads "
             "the final model.",
@@ -81,15 +81,10 @@ class Refusals:
         where = f"the run at {self.address or 'this address'}"
         return RunConfigMismatch("\n".join([f"{where} {headline}", *lines]))
 
-    def _command(self, name: str) -> str:
-        argument = shlex.quote(self.address) if self.address else "<this run's address>"
-        return f"gradientmail {name} {argument}"
-
     def _fork_advice(self) -> str:
-        command = f"{self._command('fork')} <a new address>"
-        advice = f"To start a new job from the run's model, make a fork: {command} --new-job"
+        command = advised("fork", self.address, NEW_RUN, new_job=True)
+        advice = f"To start a new job from the run's model, make a fork: {command}"
         if total := self.total_samples:
-            advice += (
-                f"\nTo lengthen the run's job of {total} samples: {command} --set total_samples=N"
-            )
+            command = advised("fork", self.address, NEW_RUN, set={"total_samples": NUMBER})
+            advice += f"\nTo lengthen the run's job of {total} samples: {command}"
         return advice
