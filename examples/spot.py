@@ -25,7 +25,6 @@ BATCH = 64
 
 def save(path: Path, session: gm.Session, optimizer: torch.optim.Optimizer) -> None:
     """Write what the mailbox does not hold, whole or not at all."""
-    path.parent.mkdir(parents=True, exist_ok=True)
     state = {"session": session.state_dict(), "optimizer": optimizer.state_dict()}
     torch.save(state, path.with_suffix(".tmp"))
     path.with_suffix(".tmp").replace(path)
@@ -61,6 +60,7 @@ def train(options: Namespace) -> int:
             shards, mailbox=mailbox, learner_id=session.learner_id, load=load, prefetch=1
         ) as queue,
     ):
+        options.checkpoints.mkdir(parents=True, exist_ok=True)
         if checkpoint.exists():
             saved = torch.load(checkpoint, weights_only=True)
             session.load_state_dict(saved["session"])
@@ -76,6 +76,8 @@ def train(options: Namespace) -> int:
                 if session.stopping:
                     break  # the shard is given out again
             save(checkpoint, session, optimizer)
+    if not session.stop_signal and session.is_main:  # all nodes may share this folder
+        torch.save(model.state_dict(), options.checkpoints / "model.pt")
     how = "was preempted" if session.stop_signal else "has finished"
     print(f"{name} {how} at round {session.rounds_seen}", flush=True)
     return 143 if session.stop_signal else 0

@@ -284,6 +284,7 @@ def test_the_spot_node_resumes_after_sigterm_and_finishes_every_shard(tmp_path: 
     with script(*node, "--shards", shards) as second:
         assert second.wait() == 0
         assert "resumes" in second.stdout
+    assert (tmp_path / "model.pt").exists()
     assert len(list(run.glob("queue/done/*"))) == shards
 
 

@@ -30,14 +30,14 @@ def text():
 
 
 def experts():
-    """transformers splits its fused experts when it saves them."""
+    """Transformers splits its fused experts when it saves them."""
     sizes = {"num_hidden_layers": 2, "num_key_value_heads": 2, "num_local_experts": 2}
     config = T.MixtralConfig(vocab_size=len(kit.WORDS), **sizes, **SIZES)
     return T.MixtralForCausalLM(config), tokens(), {"processing_class": kit.tokenizer()}
 
 
 def vision():
-    """transformers renames its layers when it saves them."""
+    """Transformers renames its layers when it saves them."""
     config = T.ViTConfig(image_size=8, patch_size=4, num_hidden_layers=2, **SIZES)
     row = {"pixel_values": torch.randn(3, 8, 8), "labels": 1}
     processor = T.ViTImageProcessor(size={"height": 8, "width": 8}, image_mean=[0.1, 0.2, 0.3])

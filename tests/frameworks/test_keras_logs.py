@@ -1,0 +1,27 @@
+"""Keras nodes that name the same log files keep their own, and one of them is the main node."""
+
+from pathlib import Path
+
+import keras
+import numpy as np
+
+from gradientmail.integrations.keras import GradientMailCallback
+
+
+def fit(name, epochs):
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    callback = GradientMailCallback("run", learner_id=name, deal=False, poll_interval=0.01)
+    board = keras.callbacks.TensorBoard("board")
+    callbacks = [keras.callbacks.CSVLogger("log.csv"), board, callback]
+    assert not callback.is_main
+    model.fit(np.ones((8, 4)), np.ones(8), epochs=epochs, callbacks=callbacks, verbose=0)
+    assert callback.is_main  # the last to leave
+    return board.log_dir
+
+
+def test_a_second_node_does_not_replace_the_logs_of_the_first(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert [fit("a", epochs=3), fit("b", epochs=2)] == ["board", "board/_node-b"]
+    rows = {path.name: len(path.read_text().splitlines()) - 1 for path in Path().glob("log*.csv")}
+    assert rows == {"log.csv": 3, "log_node-b.csv": 2}
