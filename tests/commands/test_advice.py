@@ -4,6 +4,7 @@ import ast
 import re
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -60,7 +61,11 @@ def test_every_advised_command_runs(cli):
         str(gm.events.StopIgnored(steps=1, is_over=True)),
         str(gm.events.RunResumed(mailbox=RUN, round=3, state="finished")),
     ]
-    events = [str(event) for event in one_of_each() if THIS_RUN in str(event)]
+    events = [
+        str(replace(event, learner=name) if hasattr(event, "learner") else event)
+        for event in one_of_each()
+        if THIS_RUN in str(event)
+    ]
     assert len(events) >= 5
     for message in messages + events:
         commands = COMMAND.findall(message)
