@@ -1,5 +1,6 @@
 """Keras nodes that name the same log files keep their own, and one of them is the main node."""
 
+import copy
 from pathlib import Path
 
 import keras
@@ -17,6 +18,7 @@ def fit(name, epochs):
     assert not callback.is_main
     model.fit(np.ones((8, 4)), np.ones(8), epochs=epochs, callbacks=callbacks, verbose=0)
     assert callback.is_main  # the last to leave
+    assert not copy.copy(callback).is_main
     return board.log_dir
 
 

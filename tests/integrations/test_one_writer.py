@@ -20,6 +20,7 @@ from tests.integrations import kit
 from tests.integrations.kit import RUN, commit, language_model, rows, same
 from tests.integrations.modules import QUIET, Module
 from tests.integrations.test_transformers import at, logged, stop, trainer_with
+from tests.launch.adopting import adopting
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
@@ -244,3 +245,32 @@ def test_a_new_run_gets_the_version_that_an_earlier_run_had():
     logger = CSVLogger("logs", version="v1")
     fit("b", logger)
     assert logger.version == "v1"
+
+
+def test_gradientmail_run_keeps_the_logs_apart_too(request):
+    fit("a", CSVLogger("logs", version="v1"), stop_at=8)
+    adopting(RUN, request)("--node", "b")
+    logger = CSVLogger("logs", version="v1")
+    fit("plain", logger)
+    assert [step for step, _ in column(logger.log_dir, "rate")] == list(range(8, 20))
+    assert len(column("logs/lightning_logs/v1", "rate")) == 8
+
+
+class Reporting(Logging):
+    def on_fit_end(self):
+        (callback,) = [each for each in self.trainer.callbacks if hasattr(each, "session")]
+        Path(f"{self.global_rank}.json").write_text(json.dumps(callback.is_main))
+
+
+def fit_in_forks():
+    callback = for_lightning.GradientMailCallback(RUN, **OPTIONS)
+    options = QUIET | {"strategy": "ddp_fork", "devices": 2, "max_epochs": 1}
+    L.Trainer(**options, callbacks=[callback]).fit(Reporting(), DataLoader(rows(8), 2))
+    with pytest.raises(RuntimeError, match="on_fit_end"):
+        _ = callback.is_main
+
+
+def test_only_the_first_rank_is_main_and_a_process_that_forks_the_ranks_is_told():
+    with Forked(fit_in_forks, parent=True) as process:
+        assert process.wait() == 0
+    assert [json.loads(Path(f"{rank}.json").read_text()) for rank in (0, 1)] == [True, False]

@@ -206,6 +206,10 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._epoch = _Epoch()
         follow_runs()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has not joined."""
+        return vars(self) | {"_joined": None}
+
     def shard(
         self, x: Any, y: Any = None, sample_weight: Any = None, *, batch_size: int = 32
     ) -> keras.utils.PyDataset:

@@ -19,8 +19,9 @@ from contextlib import suppress
 from itertools import filterfalse
 
 from gradientmail.errors import GradientMailError, LearnerReplaced
+from gradientmail.events import MailboxCaution
 from gradientmail.events.base import shown_learners
-from gradientmail.events.reporting import in_words, inform, logger
+from gradientmail.events.reporting import in_words, inform
 from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.liveness import read_beats, timeout_of
@@ -132,11 +133,10 @@ class MainRole:
         except (GradientMailError, OSError) as error:
             # Two nodes that save the final model are better than none.
             is_main = self._poller.ending.is_due or not self._poller.roster.others
-            logger.warning(
-                "the mailbox cannot tell which is the main node (%s), so is_main is %s",
-                in_words(error),
-                is_main,
-            )
+            detail = f"the mailbox cannot tell which is the main node ({in_words(error)})"
+            advice = f"So is_main is {is_main} here. Check that one node has saved the model"
+            caution = MailboxCaution(subject="main node", detail=detail, advice=advice)
+            self._syncer.context.emit(caution)
             return is_main
         finally:
             store.stop()

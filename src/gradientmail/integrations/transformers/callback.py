@@ -242,6 +242,7 @@ class GradientMailCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Shorten the line that is printed next."""
+        # ``evaluate`` also returns this dict, and a hyperparameter search adds up its entries.
         for name in (RUN_STEP, RUN_SAMPLES):
             kwargs["logs"].pop(name, None)
         if self._training is not None:

@@ -62,9 +62,9 @@ def as_of_run(
         for callback in callbacks:
             if isinstance(callback, LOGGERS):
                 wrap(callback, "on_log", partial(_log_at, step), undo)
-        for name in added:  # ``evaluate`` returns this dict, and a search adds up its entries
-            undo.callback(logs.pop, name, None)
         yield
+    if "train_loss" in logs:  # ``train`` returns this dict, which ``on_log`` has shortened
+        logs.update(added)
 
 
 def _log_at(step: int, method: Method, args: Any, state: Any, *more: Any, **kwargs: Any) -> Any:
