@@ -72,7 +72,7 @@ def computed(kind, folder, row):
     logits = model.eval()(**{name: torch.as_tensor(row[name])[None]}).logits
     auto, raw = {
         "input_ids": (T.AutoTokenizer, "a b c"),
-        "pixel_values": (T.AutoProcessor, torch.linspace(0, 1, 300).view(3, 10, 10)),
+        "pixel_values": (T.ViTImageProcessor, torch.linspace(0, 1, 300).view(3, 10, 10)),
         "input_values": (T.AutoFeatureExtractor, [0.1, 0.5, 0.2]),
     }[name]
     return logits, auto.from_pretrained(folder)(raw, return_tensors="pt")[name]

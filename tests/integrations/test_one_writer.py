@@ -124,6 +124,8 @@ def use_stand_in(patch, name):
 
     patch.setattr(HfApi, "upload_folder", upload_folder)
     patch.setattr(HfApi, "create_repo", lambda _, repo, **__: SimpleNamespace(repo_id=repo))
+    for method in ("upload_folder", "create_repo"):  # transformers 4 has imported them by name
+        patch.setattr(f"transformers.trainer.{method}", getattr(HfApi(), method), raising=False)
 
 
 def pushes():

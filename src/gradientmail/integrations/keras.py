@@ -208,7 +208,7 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, which has not joined."""
-        return vars(self) | {"_joined": None}
+        return vars(self) | dict.fromkeys(["_joined"])
 
     def shard(
         self, x: Any, y: Any = None, sample_weight: Any = None, *, batch_size: int = 32
