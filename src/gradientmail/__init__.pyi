@@ -9,14 +9,15 @@ from . import (
     training_files as training_files,
     verification as verification,
 )
-from .algorithm.diloco import DiLoCo as DiLoCo
-from .algorithm.merge_rules import (
+from .algorithm.diloco import (
+    ByBytes as ByBytes,
+    DiLoCo as DiLoCo,
     Rda as Rda,
     Spectral as Spectral,
+    Strided as Strided,
     Sum as Sum,
     WeightedMean as WeightedMean,
 )
-from .algorithm.partition import ByBytes as ByBytes, Strided as Strided
 from .backend.tree import Tree as Tree
 from .errors import (
     GradientMailError as GradientMailError,

@@ -17,9 +17,9 @@ from gradientmail.commands.runs.problems import Problem
 from gradientmail.commands.verify import REMEDIES
 from gradientmail.events.advice import NEW_RUN, THIS_RUN, advised
 from gradientmail.events.reporting import shown_address
+from gradientmail.features.admission.refusals import Refusals
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.urls import cloud_address, s3_arguments, ssh_address
-from gradientmail.session.job.refusals import Refusals
 
 RUN = "My Drive/run's; echo $HOME"
 S3_OPTIONS = "region=auto&checksums=when_required&addressing=path&SSEKMSKeyId=a%26b"

@@ -13,9 +13,11 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
-from gradientmail.algorithm.recipes.classic import Classic
-from gradientmail.algorithm.resolved import read_options
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.commands.base import run_option
+from gradientmail.features.options.resolved import read_options
+from gradientmail.features.recipes.classic import Classic
+from gradientmail.features.recipes.run import recipe_of
+from gradientmail.node.records import Exchange
 
 PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
 THIN = {"commit_dtype": "BF16", "full_every": 4}
@@ -95,6 +97,11 @@ def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags
     assert cli("verify new").status == 0
 
 
+@pytest.mark.parametrize("rule", ["Rda", "WeightedMean", "Spectral", "Sum"])
+def test_set_knows_every_merge_rule(rule):
+    assert run_option(f"merge={rule}") == ("merge", getattr(gm, rule)())
+
+
 @pytest.mark.full_size
 def test_a_fork_takes_other_options(cli):
     trained()
@@ -122,7 +129,7 @@ def test_a_fork_says_when_its_options_switch_the_recipe_off(change, is_off, cli)
     forked = cli(f"fork run new --set {change}")
     assert ("recipe off" in forked.err) is is_off
     stored = json.loads(Path("new/manifest.json").read_text())["algorithm"]
-    assert isinstance(read_options(stored).recipe, Classic) is is_off
+    assert isinstance(recipe_of(read_options(stored).options), Classic) is is_off
 
 
 @pytest.mark.full_size

@@ -10,20 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.exchange.wire import RUNS, recorded
 
-from gradientmail.errors import ProtocolError
-from gradientmail.exchange import fields, layout
-from gradientmail.exchange.records import (
+from gradientmail.core.exchange import fields, layout
+from gradientmail.core.exchange.records import (
     MANIFEST_LIMIT,
     ROUND_LIMIT,
     SMALL_LIMIT,
     Beat,
     Claim,
-    Manifest,
     Ref,
-    RoundRecord,
-    SnapshotRecord,
     expect_key,
 )
+from gradientmail.errors import ProtocolError
+from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
 
 type Decode = Callable[[bytes], Claim | Beat | Manifest | SnapshotRecord | RoundRecord]
 

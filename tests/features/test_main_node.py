@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.core.exchange import layout
 from gradientmail.errors import MailboxRefused
-from gradientmail.exchange import layout
+from gradientmail.features.main_node.keys import MAIN
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -112,7 +113,7 @@ def test_a_late_node_takes_the_role_only_once_the_first_has_left(join):
 
 def test_a_script_that_never_asks_stores_nothing(join):
     join("a", total=10).finish()
-    assert not Path("run", layout.MAIN).exists()
+    assert not Path("run", MAIN).exists()
 
 
 def test_a_removed_node_loses_the_role(join):
@@ -183,7 +184,7 @@ def test_one_of_the_nodes_that_start_after_the_end_repeats_the_save(join):
 
 class WithoutTerms(gm.MemoryMailbox):
     async def put_if_absent(self, key, data):
-        if key.startswith(layout.MAIN):
+        if key.startswith(MAIN):
             raise MailboxRefused("no")
         return await super().put_if_absent(key, data)
 
@@ -198,7 +199,7 @@ def test_the_final_model_is_saved_if_the_mailbox_fails(join, caplog):
 def test_a_damaged_term_is_succeeded(join):
     first = join("a")
     assert first.session.is_main
-    (term,) = Path("run", layout.MAIN).rglob("*.json")
+    (term,) = Path("run", MAIN).rglob("*.json")
     first.session.close()
     term.unlink()
     term.write_text("damaged")

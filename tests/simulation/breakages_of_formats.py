@@ -8,16 +8,17 @@ from tests.simulation.breakages import FAST, TWO, Breakage, scenario
 from tests.simulator.scenarios import Fault, Formats
 from tests.simulator.vector import VectorBackend
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.outer import FragmentState, OuterStep
-from gradientmail.algorithm.precision import encode_difference
 from gradientmail.backend.base import Backend
-from gradientmail.exchange.payload import sha256_hex
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.sealing import Payload, Sealed
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep
+from gradientmail.core.algorithm.precision import encode_difference
+from gradientmail.core.exchange.payload import sha256_hex
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.syncer import deltas, versions
+from gradientmail.core.syncer.aggregation import collector, update_rule
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.recipes import rule
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.syncer import deltas, versions
-from gradientmail.node.syncer.aggregation import collector, merge_step
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
 
@@ -121,13 +122,13 @@ def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of the master."""
-    original = merge_step.Transition
+    original = update_rule.Transition
 
     def transition(old: FragmentState, *rest: Any) -> Any:
         outer = {n: x for n, x in old.outer.items() if not n.startswith("master.")}
         return original(FragmentState(old.theta, outer), *rest)
 
-    monkeypatch.setattr(merge_step, "Transition", transition)
+    monkeypatch.setattr(update_rule, "Transition", transition)
 
 
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -188,7 +189,7 @@ def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
-    for module in (merge_step, arithmetic):
+    for module in (rule, arithmetic):
         monkeypatch.setattr(module, "step_of", lambda trained, *_: trained)
 
 

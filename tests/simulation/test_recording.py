@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 from tests.simulator.recording_mailbox import RecordingMailbox
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.precision import encode_tensors, scale_name
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Manifest, SnapshotRecord
-from gradientmail.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.node.run import arrays_over, cut_into_fragments
+from gradientmail.core.algorithm.precision import encode_tensors, scale_name
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.run import arrays_over
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.options.run import cut_into_fragments
+from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory

@@ -25,8 +25,8 @@ from gradientmail.commands.runs.summary import (
 from gradientmail.errors import GradientMailError
 from gradientmail.events.advice import advised
 from gradientmail.events.base import shown_learners
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.liveness import Liveness
+from gradientmail.features.admission.liveness import Liveness
+from gradientmail.node.records import Exchange
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:

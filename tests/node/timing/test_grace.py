@@ -9,15 +9,15 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange import layout
 from gradientmail.events import (
     RoundCommitted,
     RoundSeen,
     TookOver,
 )
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.records import Exchange
 
 
 def slowed(store, seconds):

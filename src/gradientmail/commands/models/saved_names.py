@@ -8,7 +8,7 @@ from typing import Self
 
 from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.tensor_match import Match, match, splits
-from gradientmail.exchange.model_files import SAVED_NAMES
+from gradientmail.features.model_state.model_files import SAVED_NAMES
 from gradientmail.utils.safetensors_file import SavedTensor
 
 

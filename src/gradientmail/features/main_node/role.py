@@ -18,16 +18,19 @@ import threading
 from contextlib import suppress
 from itertools import filterfalse
 
+from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.running_node import RunningNode
 from gradientmail.errors import GradientMailError, LearnerReplaced
 from gradientmail.events import MailboxCaution
 from gradientmail.events.base import shown_learners
 from gradientmail.events.reporting import in_words, inform
-from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.liveness import read_beats, timeout_of
+from gradientmail.features.admission.liveness import read_beats, timeout_of
+from gradientmail.features.job.keys import out_among
+from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.main_node.terms import Term, Terms
+from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
-from gradientmail.node.running_node import RunningNode
 from gradientmail.utils.clock import wait_or_sleep
 from gradientmail.utils.loop_thread import LoopThread, is_background_thread
 from gradientmail.utils.process_marks import was_killed
@@ -41,12 +44,14 @@ QUIET_SECONDS = 3.0
 class MainRole:
     """Whether one node is the main node of its run, while it trains and after it has left."""
 
-    def __init__(self, node: RunningNode, thread: LoopThread) -> None:
+    def __init__(self, node: RunningNode, store: Mailbox, thread: LoopThread) -> None:
         """Call it on the training thread, right after joining."""
         self._syncer = node.syncer
         self._shared_state = node.shared_state
+        self._store = store
         self._thread = thread
         self._poller = node.syncer.poller
+        self._ending = ending_of(self._poller)
         self._clock = node.syncer.context.clock
         self._run_id = node.syncer.exchange.run_id
         self._own = Term(node.syncer.settings.learner, node.syncer.token)
@@ -58,7 +63,7 @@ class MainRole:
         self._last_answer: bool | None = None
         self._earlier_terms = 0
         """The terms from before this node came to a finished run. It may repeat a failed save."""
-        if self._poller.ending.is_due:
+        if self._ending.is_due:
             with suppress(GradientMailError, OSError):
                 self._earlier_terms, _ = thread.call(self._terms.newest(), ANSWER_SECONDS)
 
@@ -104,7 +109,7 @@ class MainRole:
 
     def _may_begin(self) -> bool:
         """Once the end is due, a node without the final model could write after one that has it."""
-        return not (self._poller.roster.is_out or self._poller.ending.is_due)
+        return not (self._poller.roster.is_out or self._ending.is_due)
 
     def _is_held(self, term: Term) -> bool:
         """Whether the term's process is still in the run."""
@@ -120,19 +125,19 @@ class MainRole:
         poller = self._poller
         is_newest = holds_commit and self._shared_state.rounds_seen + 1 >= poller.next_round
         is_replaced = isinstance(self._shared_state.failure, LearnerReplaced)
-        if poller.roster.is_out or is_replaced or (poller.ending.is_due and not is_newest):
+        if poller.roster.is_out or is_replaced or (self._ending.is_due and not is_newest):
             return False
         if self._last_answer is None:
             self._last_answer = self._ask_store()
         return self._last_answer
 
     def _ask_store(self) -> bool:
-        store = BlockingMailbox(self._syncer.connection.mailbox, "gradientmail-main")
+        store = BlockingMailbox(self._store, "gradientmail-main")
         try:
             is_main = store.call(self._decide(Exchange(store.mailbox)))
         except (GradientMailError, OSError) as error:
             # Two nodes that save the final model are better than none.
-            is_main = self._poller.ending.is_due or not self._poller.roster.others
+            is_main = self._ending.is_due or not self._poller.roster.others
             detail = f"the mailbox cannot tell which is the main node ({in_words(error)})"
             advice = f"So is_main is {is_main} here. Check that one node has saved the model"
             caution = MailboxCaution(subject="main node", detail=detail, advice=advice)
@@ -176,8 +181,8 @@ class MainRole:
         book = self._poller.roster.book
         keys = await exchange.keys(layout.LEASES)
         book.observe(keys, self._clock.now())
-        nodes = book.live().keys() - layout.out_among(keys) - {self._own.learner}
-        if self._poller.ending.is_due:
+        nodes = book.live().keys() - out_among(keys) - {self._own.learner}
+        if self._ending.is_due:
             nodes &= {term.learner}
         prefixes = tuple(map(layout.beats_prefix, filterfalse(node_ids.is_merger, nodes)))
         beats = await read_beats(exchange, [key for key in keys if key.startswith(prefixes)])

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.fields import annotated, any_text, canonical, integer, parse
+from gradientmail.core.exchange.records import SMALL_LIMIT
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.fields import annotated, any_text, canonical, integer, parse
-from gradientmail.exchange.records import SMALL_LIMIT
+from gradientmail.features.main_node import keys
 from gradientmail.mailbox.base import get_at_most
 
 
@@ -35,10 +35,10 @@ class Terms:
 
     async def newest(self) -> tuple[int, Term]:
         """Return the newest term's number, from 1, and the term. A damaged one is nobody's."""
-        keys = await self._mailbox.list(layout.main_prefix(self._run_id))
-        number = max(filter(None, map(layout.parse_main_key, keys)), default=0)
+        listed = await self._mailbox.list(keys.main_prefix(self._run_id))
+        number = max(filter(None, map(keys.parse_main_key, listed)), default=0)
         if number:
-            key = layout.main_key(self._run_id, number)
+            key = keys.main_key(self._run_id, number)
             with suppress(ProtocolError):
                 data = await get_at_most(self._mailbox, key, SMALL_LIMIT) or b""
                 return number, annotated(Term)(parse(data, "term", SMALL_LIMIT), "term")
@@ -46,5 +46,5 @@ class Terms:
 
     async def begin(self, number: int, term: Term) -> bool:
         """Try to create a term. After False, read the newest: an earlier try may have landed."""
-        key = layout.main_key(self._run_id, number)
+        key = keys.main_key(self._run_id, number)
         return await self._mailbox.put_if_absent(key, canonical(term))

@@ -12,10 +12,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from gradientmail.core.exchange.node_ids import default_learner_id, learner_id_of
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.exchange.node_ids import array_task_id, default_learner_id, learner_id_of
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.slurm import array_task_id
 from gradientmail.session.lookup import run_id_in
 
 INNER = "_node-"

@@ -1,7 +1,7 @@
 """``RunPosition``: where the run is, in the steps and samples that a trainer logs."""
 
 from gradientmail.events.metrics import PREFIX
-from gradientmail.node.states import StopReason
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.session.job.progress import JobProgress
 
 RUN_STEP = f"{PREFIX}run_step"

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gradientmail.errors import GradientMailError
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.features.admission.admission import LATE
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.browsing import Subfolder, url_below
 from gradientmail.mailbox.urls import path_of
-from gradientmail.session.job.admission import LATE
+from gradientmail.node.records import Exchange
 from gradientmail.session.lateness import is_unfinished, sees_unfinished
 
 _begun = Counter[str]()

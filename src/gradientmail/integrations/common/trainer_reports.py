@@ -8,7 +8,7 @@ from typing import Any
 from gradientmail.events import Event, TrainingProgress
 from gradientmail.events.reporting import is_printing, logger
 from gradientmail.events.terminal import write_line
-from gradientmail.exchange.records import MOST_METRICS, is_metric
+from gradientmail.features.metrics.fields import MOST_METRICS, is_metric
 from gradientmail.session.session import Session
 
 

@@ -7,7 +7,7 @@ import torch
 
 from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import inform
-from gradientmail.exchange.records import Best, is_metric
+from gradientmail.features.metrics.fields import Best, is_metric
 from gradientmail.integrations.common.best import find_best, load_round, settle, warn
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.lightning_trainer import internals

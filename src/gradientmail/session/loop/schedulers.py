@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from gradientmail.events.reporting import logger
-from gradientmail.exchange.records import LoopState
+from gradientmail.features.job.fields import LoopState
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.rates import innermost
 

@@ -1,0 +1,118 @@
+"""``UpdateRule``: turns a round's contributions and a fragment's last version into its next one.
+
+The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
+"""
+
+# ruff: noqa: ARG002 - the defaults ignore what features need
+
+from collections.abc import Mapping, Sequence
+
+from gradientmail.backend.base import Combination
+from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
+from gradientmail.core.algorithm.tensor_deltas import Delta
+from gradientmail.core.exchange.records import Fields, Participant
+from gradientmail.core.exchange.sealing import PayloadBuffer
+from gradientmail.core.run import arrays_over
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.outer_state import CommittedState
+from gradientmail.core.syncer.commits import ComputedStep
+from gradientmail.core.syncer.context import Context
+from gradientmail.utils.schema import TensorSpec
+
+
+class UpdateRule:
+    """One round's arithmetic: weights of ``tokens² / steps``, the run's merge, and a Nesterov step.
+
+    The methods are called in the order in which they stand here.
+    """
+
+    def __init__(self, collector: Collector) -> None:
+        self._collector = collector
+        self._context = collector.context
+
+    async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
+        """Return the contributions as the record will list them. They have their usual weights."""
+        return participants
+
+    def read_history(self) -> None:
+        """Note what the merge needs of earlier records. The next methods run on worker threads."""
+
+    def merge(self, old: FragmentState) -> Merge:
+        """Return the merge of the round's deltas, which start from ``old``."""
+        context = self._context
+        deltas: list[Delta] = []
+        for part in self._collector.participants:
+            payload = self._collector.payloads[part.learner]
+            deltas.append(Delta(context.run.encoded(payload), payload.squares or {}, part.weight))
+        return Merge(context.run.algorithm.merge, deltas, context.arithmetic, context.memory.take)
+
+    def outer_step(self, spec: TensorSpec, change: Transition) -> OuterStep:
+        """Return the step that is about to apply one tensor's merged delta."""
+        options = self._context.run.algorithm
+        return OuterStep(options.outer_lr, options.outer_momentum, options.commit_dtype)
+
+    def fields(self, state: CommittedState, products: Mapping[str, float]) -> Fields:
+        """Return further fields for the record, given the result of ``Merge.run``."""
+        return {}
+
+
+def compute(collector: Collector, rule: UpdateRule, state: CommittedState) -> ComputedStep:
+    """Merge each tensor's deltas and apply the outer step. Runs on a worker thread.
+
+    The results are written directly into the buffers of the new payloads.
+    """
+    context = collector.context
+    backend = context.arithmetic
+    payloads = _buffers(context, collector, state)
+    out = {
+        name: arrays_over(backend, payload.buffer, payload.layout)
+        for name, payload in payloads.items()
+    }
+    old = state.arrays(backend)
+    new = FragmentState(out["theta"], out["outer"])
+    final = collector.all_final
+    clamped = list[str]()
+
+    def move(spec: TensorSpec, delta: Combination) -> None:
+        change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
+        take_step = rule.outer_step(spec, change)
+        clamped.extend(take_step(backend, [spec], change, context.memory.take))
+
+    merge = rule.merge(old)
+    products = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
+    return ComputedStep(
+        payloads, tuple(sorted(clamped)), merge.cosine(products), rule.fields(state, products)
+    )
+
+
+def _spare(theta: PayloadBuffer) -> dict[str, memoryview]:
+    """Return the F32 tensors of the new parameters, in which their deltas can be summed.
+
+    The outer step reads each element of a merged delta before it writes that of the parameter.
+    """
+    return {
+        name: theta.buffer[slot.start : slot.stop]
+        for name, slot in theta.layout.slots.items()
+        if slot.dtype == "F32"
+    }
+
+
+def _buffers(
+    context: Context, collector: Collector, state: CommittedState
+) -> dict[str, PayloadBuffer]:
+    """Allocate the new payloads. The outer state reuses its old buffer if that is not shared."""
+    fragment = collector.fragment
+    old = state.outer
+    reused = {"outer": state.spare}
+    if old and old.is_exclusive and old.slots == fragment.outer.slots and not collector.all_final:
+        context.payloads.forget(old)
+        reused["outer"] = old.buffer
+    layouts = {"outer": fragment.outer, "theta": fragment.theta, "update": fragment.update}
+    return {
+        name: PayloadBuffer(
+            reused.get(name) or payload_layout.blank(context.memory.take), payload_layout
+        )
+        for name, payload_layout in layouts.items()
+        if payload_layout is not None
+    }
