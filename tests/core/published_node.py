@@ -12,12 +12,12 @@ import numpy as np
 
 from gradientmail.backend import backend_for
 from gradientmail.core.algorithm.options import PublishedOptions
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.joiner import Joiner
+from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.running_node import Executors
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
-from gradientmail.node.joiner import Joiner
-from gradientmail.node.records import Exchange
-from gradientmail.node.settings import Settings
-from gradientmail.node.shared_state import SharedState
 
 
 def show(event):

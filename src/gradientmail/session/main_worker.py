@@ -42,6 +42,7 @@ from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.main_node.role import MainRole
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.features.scratch.machine import cores, spare_cores
+from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
     bound,
@@ -123,12 +124,16 @@ class MainWorker(Worker):
         self._arguments = None  # a closed session must not hold the model
         if arguments is None:
             raise RuntimeError("a worker joins once")
-        joiner = self._start(arguments)
+        check_algorithm(arguments.algorithm)
+        settings = self._settings(arguments.options)
+        store = reopened(store_at(arguments.mailbox, emit=self._emit), emit=self._emit)
+        self.store = store
+        joiner = self._start(arguments, settings, store)
         self._admission = Admission(
             arguments.statement,
             arguments.intent,
             self.parameters,
-            address=shown_address(self.store),
+            address=shown_address(store),
             learner=self._learner_id,
             ranks=1 if self.broadcast is None else self.broadcast.ranks,
         )
@@ -141,7 +146,7 @@ class MainWorker(Worker):
         node = at_once(joiner.join_job(self.parameters, arguments.algorithm, request))
         self._node = node
         share_constants(node, self.thread.call, states_change="frozen" in arguments.intent.changes)
-        self.main_role = MainRole(node, self.store, self.thread)
+        self.main_role = MainRole(node, store, self.thread)
         self._watch_rates(arguments.statement)
         run = node.run
         if joiner.has_created:
@@ -213,14 +218,10 @@ class MainWorker(Worker):
 
         return ReplicaCheck(self.syncer.exchange.run_id, self.shared_state.fail).observe
 
-    def _start(self, arguments: SessionArguments) -> Joiner:
-        """Check the arguments, bind the model, and start the background thread."""
+    def _start(self, arguments: SessionArguments, settings: Settings, store: Mailbox) -> Joiner:
+        """Bind the model, and start the background thread."""
         leader = self._leader
         emit = self._emit
-        check_algorithm(arguments.algorithm)
-        settings = self._settings(arguments.options)
-        store = reopened(store_at(arguments.mailbox, emit=emit), emit=emit)
-        self.store = store
         self._learner_id = settings.learner
         self._checked_settings = settings
         if leader is None:
