@@ -37,7 +37,7 @@ from gradientmail.features.admission.jobs import Job
 from gradientmail.features.admission.settings import declared_by, settings_of
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
-from gradientmail.integrations.common.log_claims import node_name, suffix_for
+from gradientmail.integrations.common.log_claims import suffix_for
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
@@ -237,7 +237,7 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def separate_logs(self, callbacks: list[Any], undo: ExitStack) -> None:
         """Before ``fit`` opens them, keep this node's log files apart from those of other nodes."""
-        node = node_name(self._options.get("learner_id"))
+        node = self._options.get("learner_id")
         for callback in callbacks if self._manages_outputs else ():
             if isinstance(callback, keras.callbacks.CSVLogger):
                 folder, name = os.path.split(callback.filename)

@@ -2,7 +2,8 @@
 
 The first node keeps the path, and every other adds ``_node-NAME`` to it. A hidden file beside the
 log, the *claim*, names the first node. It is made before joining, since a logger may delete the old
-log as soon as it is opened.
+log as soon as it is opened. As with checkpoints, an unnamed node reuses the path of an unnamed node
+that is gone, since it may be that node's restart.
 
 This module imports no framework.
 """
@@ -21,19 +22,18 @@ from gradientmail.session.lookup import run_id_in
 
 INNER = "_node-"
 """What a node puts before its name in the name of a file or folder of its own."""
-
-
-def node_name(learner_id: str | None) -> str:
-    """Return the name under which a process with this argument will join."""
-    if learner_id is None:
-        return array_task_id() or default_learner_id()
-    return learner_id_of(learner_id)
+UNNAMED = "*"
+"""The claim of a node that gets a new name at each start."""
 
 
 def suffix_for(
-    folder: str | Path, log: str, mailbox: Mailbox | str | Path, node: str, undo: ExitStack
+    folder: str | Path,
+    log: str,
+    mailbox: Mailbox | str | Path,
+    learner_id: str | None,
+    undo: ExitStack,
 ) -> str:
-    """Return what ``node`` must add to the name of the ``log`` in ``folder``: nothing if first.
+    """Return what this node must add to the name of the ``log`` in ``folder``: nothing if first.
 
     A claim lasts while ``mailbox`` holds a run. Until then, a lock protects it, which ``undo``
     releases. A folder that is remote or read-only gets no claim.
@@ -46,22 +46,25 @@ def suffix_for(
         file = undo.enter_context(claim.open("a+", encoding="ascii", errors="replace"))
     except OSError:
         return ""
-    is_locked = False
+    name = array_task_id() if learner_id is None else learner_id_of(learner_id)
+    has_lock = is_locked = False
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         undo.callback(fcntl.flock, file, fcntl.LOCK_UN)  # forked workers share the descriptor
+        has_lock = True
     except OSError as error:  # the file system may have no locks
         is_locked = isinstance(error, BlockingIOError)
     file.seek(0)
     owner = file.read()
-    if owner == node:
+    if owner == (name or UNNAMED) and (name or has_lock):
         return ""
     if not is_locked and not (owner and run_id_in(mailbox)):
         with suppress(OSError):
             file.truncate(0)
-            file.write(node)
+            file.write(name or UNNAMED)
             file.flush()
         return ""
+    node = name or default_learner_id()
     inform(
         f"another node logs to {Path(folder, log)}, so this one adds {INNER}{node} to that name; "
         + as_user_writes("manage_outputs=False turns this off")

@@ -8,7 +8,7 @@ from typing import Any
 
 from gradientmail.events.reporting import logger as log
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.integrations.common.log_claims import node_name, suffix_for
+from gradientmail.integrations.common.log_claims import suffix_for
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.run_position import RunPosition
 from gradientmail.integrations.common.wrapping import Method, wrap
@@ -47,7 +47,7 @@ def separate_logs(trainer: Any, arguments: CallbackOptions, undo: ExitStack) -> 
     """Give each file logger another version if its script names one that another node has."""
     if not (arguments.manage_outputs and trainer.is_global_zero):
         return
-    node = node_name(arguments.session.get("learner_id"))
+    node = arguments.session.get("learner_id")
     for logger in filter(internals.has_fixed_folder, trainer.loggers):
         version = logger.version if isinstance(logger.version, str) else f"version_{logger.version}"
         if suffix := suffix_for(logger.root_dir, version, arguments.mailbox, node, undo):

@@ -19,7 +19,6 @@ from transformers.trainer_callback import CallbackHandler
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.counting import Count
-from gradientmail.integrations.common.log_claims import node_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
 from gradientmail.integrations.common.run_position import RUN_SAMPLES, RUN_STEP
@@ -62,8 +61,8 @@ class GradientMailCallback(TrainerCallback):
             ``trial-1``, and so on.
         model_files: whether the run keeps the model's configuration and tokenizer, for
             ``gradientmail export``.
-        manage_outputs: whether the loggers get the run's step and totals, TensorBoard's files go to
-            a subfolder ``_node-NAME``, and only the main node pushes to the Hub, after training.
+        manage_outputs: whether the loggers get the run's step and totals, nodes that share a
+            folder keep each other's files intact, and only the main node pushes to the Hub.
         options: passed to ``Session``.
 
     """
@@ -139,8 +138,6 @@ class GradientMailCallback(TrainerCallback):
         """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
         self._current = self._arguments.for_training(ask)
-        if self._current.manage_outputs:
-            curves.separate_logs(trainer, node_name(self._current.session.get("learner_id")))
         if saved := checkpoint_to_load_manually(trainer, self._current, choice):
             self._requested = saved
             if args:
@@ -149,6 +146,7 @@ class GradientMailCallback(TrainerCallback):
                 kwargs["resume_from_checkpoint"] = None
         try:
             with ExitStack() as undo:
+                curves.separate_logs(trainer, self._current, undo)
                 wrap(trainer, "set_initial_training_values", self._with_spare_epoch, undo)
                 return method(trainer, *args, **kwargs)
         except KeyboardInterrupt:

@@ -14,7 +14,8 @@ from transformers.integrations import (
 
 from gradientmail.events.reporting import logger
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.integrations.common.log_claims import INNER
+from gradientmail.integrations.common.log_claims import suffix_for
+from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.run_position import RunPosition
 from gradientmail.integrations.common.wrapping import Method, wrap
 
@@ -24,19 +25,21 @@ LOGGERS = tuple(INTEGRATION_TO_CALLBACK.values())
 """The callbacks of ``report_to``, which plot against ``state.global_step``."""
 
 
-def separate_logs(trainer: Any, node: str) -> None:
-    """Before training, let TensorBoard's files go to a subfolder with the node's name."""
+def separate_logs(trainer: Any, arguments: CallbackOptions, undo: ExitStack) -> None:
+    """Before training, give TensorBoard a subfolder if another node has its folder."""
+    if not (arguments.manage_outputs and trainer.is_world_process_zero()):
+        return
+    node = arguments.session.get("learner_id")
     callbacks = trainer.callback_handler.callbacks
     for callback in callbacks:
         if isinstance(callback, TensorBoardCallback):
             owner = callback if hasattr(callback, "logging_dir") else trainer.args  # in version 4
             folder = owner.logging_dir
             folder = folder or f"{trainer.args.output_dir}/{integration_utils.default_logdir()}"
-            own = f"/{INNER}{node}"
-            owner.logging_dir = folder.removesuffix(own) + own  # it may have trained before
-    if trainer.is_world_process_zero() and any(isinstance(each, LOGGERS) for each in callbacks):
-        told = "the loggers get the run's step and this node's folder, unless manage_outputs=False"
-        logger.info(as_user_writes(told))
+            suffix = suffix_for(folder, "", arguments.mailbox, node, undo)
+            owner.logging_dir = f"{folder}/{suffix}" if suffix else folder
+    if any(isinstance(each, LOGGERS) for each in callbacks):
+        logger.info(as_user_writes("the loggers get the run's step, unless manage_outputs=False"))
 
 
 @contextmanager
