@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from concurrent.futures import Future
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,12 +15,13 @@ import pytest
 import torch
 from huggingface_hub import HfApi
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 from tests.forked import PATIENCE, Forked
 from tests.integrations import kit
 from tests.integrations.kit import RUN, commit, language_model, rows, same
 from tests.integrations.modules import QUIET, Module
-from tests.integrations.test_transformers import at, logged, stop, trainer_with
+from tests.integrations.test_transformers import at, fail, logged, stop, trainer_with
 from tests.launch.adopting import adopting
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
@@ -27,6 +29,7 @@ from transformers import TrainerCallback
 import gradientmail as gm
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import transformers as for_transformers
+from gradientmail.integrations.common.log_claims import suffix_for
 
 OPTIONS = {
     "algorithm": gm.DiLoCo.auto(sync_every=2, fragments=1, overlap_steps=0),
@@ -52,17 +55,29 @@ def node(name, **options):
 
 def run_of_two(**options):
     """The first node makes 8 of 20 steps, and the second the rest. Return the second's trainer."""
-    trainer_with(at("on_step_end", 8, stop), node("a", **options), **CURVES).train()
-    return trainer_with(node("b", **options), **CURVES)
+    with_board(trainer_with(at("on_step_end", 8, stop), node("a", **options), **CURVES)).train()
+    return with_board(trainer_with(node("b", **options), **CURVES))
 
 
-def curves_of(name):
-    """The scalars in all event files of a node."""
+def curves_of(folder):
+    """The scalars in the event files that are directly in ``folder``."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    (folder,) = Path("out").rglob(name)
     read = EventAccumulator(str(folder)).Reload()
     return {tag: {s.step: s.value for s in read.Scalars(tag)} for tag in read.Tags()["scalars"]}
+
+
+def with_board(trainer):
+    """Name TensorBoard's folder, as the installed version of transformers does."""
+    for owner in (trainer.args, *trainer.callback_handler.callbacks):
+        if hasattr(owner, "logging_dir"):
+            owner.logging_dir = "board"
+    return trainer
+
+
+def test_a_lone_node_keeps_the_folder_that_its_script_names():
+    with_board(trainer_with(node(None), **CURVES)).train()
+    assert list(curves_of("board")["train/loss"]) == list(range(1, 21))
 
 
 def test_the_nodes_curves_lie_on_those_of_the_plain_script():
@@ -72,7 +87,7 @@ def test_the_nodes_curves_lie_on_those_of_the_plain_script():
     late = run_of_two()
     metrics = late.train().metrics
     results = late.evaluate()
-    first, second = curves_of("_node-a"), curves_of("_node-b")
+    first, second = curves_of("board"), curves_of("board/_node-b")
     for tag in ("train/learning_rate", "train/num_input_tokens_seen"):
         assert (list(first[tag]), list(second[tag])) == (list(range(1, 9)), list(range(9, 21)))
         assert first[tag] | second[tag] == pytest.approx(expected[tag])
@@ -104,7 +119,62 @@ def test_without_manage_outputs_a_node_logs_as_if_alone():
     late.train()
     assert logged(late, STEP) == []
     assert logged(late, "num_input_tokens_seen")[-1] == 12 * 2 * 8
-    assert not any(Path("out").rglob("_node-*"))
+    assert not any(Path().rglob("_node-*"))
+
+
+# One output folder
+
+
+def test_a_node_replaces_the_files_of_another_whole():
+    late = run_of_two()
+    late.processing_class = kit.tokenizer()
+    late.train()
+
+    def save(split):
+        late.save_model()
+        late.save_metrics(split, {split: 1})
+        late.save_state()
+
+    save("train")
+    files = [path for path in Path("out").iterdir() if path.name != "train_results.json"]
+    with ExitStack() as readers:
+        opened = {path: readers.enter_context(path.open("rb")) for path in files}
+        save("eval")
+        rewritten = [
+            p.name for p, f in opened.items() if p.stat().st_ino == os.fstat(f.fileno())[1]
+        ]
+    assert rewritten == []
+    assert {path.name for path in Path("out").iterdir() if path not in files} == {
+        "train_results.json",
+        "eval_results.json",
+    }
+    assert json.loads(Path("out/all_results.json").read_text()) == {"train": 1, "eval": 1}
+    assert torch.load("out/training_args.bin", weights_only=False).output_dir == "out"
+    assert same(load_file("out/model.safetensors"), commit(language_model()))
+
+
+def test_a_push_that_fails_loses_no_save(monkeypatch):
+    use_stand_in(monkeypatch, "b")
+    run_of_two()
+    late = trainer_with(node("b"), **CURVES, push_to_hub=True)
+    late.train()
+    monkeypatch.setattr(late, "create_model_card", lambda **_: fail())
+    with pytest.raises(ZeroDivisionError):
+        late.save_model("out/final")
+    assert same(load_file("out/final/model.safetensors"), commit(language_model()))
+
+
+def test_an_adapter_extends_the_model_card_that_is_there():
+    def trainer(*callbacks):
+        model = get_peft_model(language_model(), LoraConfig(target_modules=["q_proj"]))
+        return trainer_with(*callbacks, model=model, **CURVES)
+
+    trainer(at("on_step_end", 8, stop), node("a")).train()
+    late = trainer(node("b"))
+    late.train()
+    Path("out/README.md").write_text("my own words")
+    late.save_model()
+    assert "my own words" in Path("out/README.md").read_text()
 
 
 # The Hub
@@ -239,6 +309,24 @@ def test_a_restart_keeps_its_folder_and_its_loggers_options(name, options, expec
     version, inner = Path(logger.log_dir).parts[-2:]
     assert (version[: len("version_3_node-")], inner) == (expected, "s")
     assert b"p-rate" in max(Path(logger.log_dir).glob("events.*")).read_bytes()
+
+
+def restart_unnamed(stop_at):
+    fit(None, CSVLogger("logs", version="v1"), stop_at)
+
+
+def test_a_restart_without_a_name_keeps_its_folder():
+    for stop_at in (8, None):
+        with Forked(restart_unnamed, stop_at) as process:
+            assert process.wait() == 0
+    assert column("logs/lightning_logs/v1", "rate")[-1][0] == 19
+    assert not any(Path("logs").rglob("*_node-*"))
+
+
+def test_a_node_without_a_name_leaves_a_live_nodes_log_alone():
+    with ExitStack() as undo:
+        first, second = (suffix_for("logs", "v1", RUN, None, undo) for _ in range(2))
+    assert (first, second[:6]) == ("", "_node-")
 
 
 def test_a_new_run_gets_the_version_that_an_earlier_run_had():

@@ -39,6 +39,8 @@ from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
 from gradientmail.integrations.common.log_claims import suffix_for
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
+from gradientmail.integrations.common.whole_files import staged
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
 from gradientmail.mailbox.base import Mailbox
@@ -161,7 +163,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         deal: as in ``Session.batches``. False states that each node has data of its own, which then
             need not go through ``shard``.
         manage_outputs: whether a ``CSVLogger`` or ``TensorBoard`` whose path another node has adds
-            ``_node-NAME`` to it.
+            ``_node-NAME`` to it, and a ``ModelCheckpoint`` replaces its file by a rename.
         options: passed to ``Session``.
 
     """
@@ -235,10 +237,14 @@ class GradientMailCallback(keras.callbacks.Callback):
         """``Session.is_main``, during and after training. It is False before."""
         return self._joined is not None and self._joined.is_main
 
-    def separate_logs(self, callbacks: list[Any], undo: ExitStack) -> None:
-        """Before ``fit`` opens them, keep this node's log files apart from those of other nodes."""
+    def separate_files(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
+        """Before ``fit`` opens them, keep this node's files apart from those of other nodes."""
         node = self._options.get("learner_id")
-        for callback in callbacks if self._manages_outputs else ():
+        callbacks = callbacks if self._manages_outputs else []
+        if any(isinstance(callback, keras.callbacks.ModelCheckpoint) for callback in callbacks):
+            for name in ("save", "save_weights"):
+                wrap(model, name, _save_whole, undo)
+        for callback in callbacks:
             if isinstance(callback, keras.callbacks.CSVLogger):
                 folder, name = os.path.split(callback.filename)
                 stem, extension = os.path.splitext(callback.filename)  # noqa: PTH122 - or a URL
@@ -631,3 +637,12 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.stop_signal = session.stop_signal
             if self._data is not None:
                 self._data.close()
+
+
+def _save_whole(method: Method, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Overwrite a local file that other nodes may be writing or reading."""
+    if not kwargs.get("overwrite") or "://" in str(filepath):
+        return method(filepath, *args, **kwargs)
+    path = Path(filepath)
+    with staged(path.parent, path.parent) as folder:
+        return method(str(folder / path.name), *args, **kwargs)

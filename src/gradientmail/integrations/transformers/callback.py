@@ -3,8 +3,8 @@
 A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
 from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
 trainer that calls it, and wraps six of the trainer's methods during training. If the trainer's
-constructor gets the callback, it also wraps ``train``. Logging and pushing go on after training, so
-those are wrapped in their classes.
+constructor gets the callback, it also wraps ``train``. Logging, saving and pushing go on after
+training, so those are wrapped in their classes.
 """
 
 import weakref
@@ -24,7 +24,7 @@ from gradientmail.integrations.common.planned_session import TotalSamples
 from gradientmail.integrations.common.run_position import RUN_SAMPLES, RUN_STEP
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
-from gradientmail.integrations.transformers import curves, hub, internals
+from gradientmail.integrations.transformers import curves, hub, internals, saving
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     checkpoint_to_load_manually,
@@ -284,9 +284,8 @@ def _managing(callbacks: list[Any], state: Any) -> TrainerSession | None:
 
 @cache
 def _wrap_outputs() -> None:
-    """Wrap the methods that log and push. A trainer without our callback is not affected."""
+    """Wrap the methods that log, save and push. A trainer without our callback is not affected."""
     log_method = CallbackHandler.on_log
-    push_method = Trainer.push_to_hub
 
     @wraps(log_method)
     def on_log(self: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
@@ -296,11 +295,21 @@ def _wrap_outputs() -> None:
                 stack.enter_context(curves.as_of_run(position, self.callbacks, state, logs))
             return log_method(self, args, state, control, logs, **kwargs)
 
-    @wraps(push_method)
-    def push_to_hub(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if session := _managing(trainer.callback_handler.callbacks, trainer.state):
-            return hub.push(push_method, trainer, session, *args, **kwargs)
-        return push_method(trainer, *args, **kwargs)
-
     CallbackHandler.on_log = on_log  # type: ignore[method-assign, bad-assignment]
-    Trainer.push_to_hub = push_to_hub  # type: ignore[method-assign, bad-assignment]
+    _manage("push_to_hub", hub.push)
+    _manage("save_model", saving.save_model)
+    _manage("save_metrics", saving.save_figures)
+    _manage("save_state", saving.save_figures)
+
+
+def _manage(name: str, wrapper: Method) -> None:
+    """Let a method of ``Trainer`` go through ``wrapper``, if a session manages the outputs."""
+    method = getattr(Trainer, name)
+
+    @wraps(method)
+    def managed(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if session := _managing(trainer.callback_handler.callbacks, trainer.state):
+            return wrapper(method, trainer, session, *args, **kwargs)
+        return method(trainer, *args, **kwargs)
+
+    setattr(Trainer, name, managed)

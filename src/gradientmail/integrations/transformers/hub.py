@@ -1,7 +1,7 @@
 """Lets only the main node push to the Hugging Face Hub, and only once it holds global weights."""
 
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from transformers.trainer_utils import HubStrategy
@@ -9,7 +9,7 @@ from transformers.trainer_utils import HubStrategy
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.trainer_session import TrainerSession
-from gradientmail.integrations.common.wrapping import Method
+from gradientmail.integrations.common.wrapping import Method, mute
 
 RULE = "only the main node pushes to the Hub, once it has left the run with the global weights"
 
@@ -41,12 +41,9 @@ def push(
     if not trainer.is_world_process_zero() or _may_push(trainer_session):
         return method(trainer, *args, **kwargs)
     inform(as_user_writes(f"nothing is pushed: {RULE}; manage_outputs=False turns this off"))
-    pushes = trainer.args.push_to_hub
-    trainer.args.push_to_hub = False  # or saving would push
-    try:
+    with ExitStack() as undo:
+        mute(trainer, "push_to_hub", undo)  # or saving would push
         trainer.save_model()
-    finally:
-        trainer.args.push_to_hub = pushes
     return None
 
 
