@@ -10,10 +10,12 @@ later step.
 """
 
 import inspect
+import os
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -36,7 +38,10 @@ from gradientmail.features.admission.settings import declared_by, settings_of
 from gradientmail.features.merging.rate_factor import SQRT
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
+from gradientmail.integrations.common.log_claims import suffix_for
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
+from gradientmail.integrations.common.whole_files import staged
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
 from gradientmail.mailbox.base import Mailbox
@@ -164,12 +169,17 @@ class GradientMailCallback(keras.callbacks.Callback):
             if you have your own ``train_step``.
         deal: as in ``Session.batches``. False states that each node has data of its own, which then
             need not go through ``shard``.
+        manage_outputs: whether a ``CSVLogger`` or ``TensorBoard`` whose path another node has adds
+            ``_node-NAME`` to it, and a ``ModelCheckpoint`` replaces its file by a rename.
         options: passed to ``Session``.
 
     """
 
     run_epochs: KerasEpochs | None = None
     """Set while ``fit`` trains on the result of ``shard``."""
+    _manages_outputs = True
+    _joined: Session | None = None
+    """The session of the latest ``fit``, also once it has closed."""
 
     def __init__(
         self,
@@ -179,6 +189,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         learning_rate: Callable[[float], Any] | None = None,
         batch_size: int | None = None,
         deal: bool | str = True,
+        manage_outputs: bool = True,
         **options: Any,
     ) -> None:
         super().__init__()
@@ -192,6 +203,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
         self._deal = checked_deal(deal)
+        self._manages_outputs = manage_outputs
         self._data: ShardedData | None = None
         self.session: planned_session.PlannedSession | None = None
         """The open session; None before and after training."""
@@ -202,6 +214,10 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._fit = _Fit()
         self._epoch = _Epoch()
         follow_runs()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has not joined."""
+        return vars(self) | dict.fromkeys(["_joined"])
 
     def shard(
         self, x: Any, y: Any = None, sample_weight: Any = None, *, batch_size: int = 32
@@ -222,6 +238,29 @@ class GradientMailCallback(keras.callbacks.Callback):
         size = count_of("batch_size", batch_size)
         self._data = ShardedData(arrays, size, self._deal)
         return self._data
+
+    @property
+    def is_main(self) -> bool:
+        """``Session.is_main``, during and after training. It is False before."""
+        return self._joined is not None and self._joined.is_main
+
+    def separate_files(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
+        """Before ``fit`` opens them, keep this node's files apart from those of other nodes."""
+        node = self._options.get("learner_id")
+        callbacks = callbacks if self._manages_outputs else []
+        if any(isinstance(callback, keras.callbacks.ModelCheckpoint) for callback in callbacks):
+            for name in ("save", "save_weights"):
+                wrap(model, name, _save_whole, undo)
+        for callback in callbacks:
+            if isinstance(callback, keras.callbacks.CSVLogger):
+                folder, name = os.path.split(callback.filename)
+                stem, extension = os.path.splitext(callback.filename)  # noqa: PTH122 - or a URL
+                suffix = suffix_for(folder, name, self._mailbox, node, undo)
+                callback.filename = stem + suffix + extension
+            elif isinstance(callback, keras.callbacks.TensorBoard) and (
+                suffix := suffix_for(callback.log_dir, "", self._mailbox, node, undo)
+            ):
+                callback.log_dir += f"/{suffix}"
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for a checkpoint; empty after the node has left the run."""
@@ -301,6 +340,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             statement=planned_session.statement_of(self._job(plan), plan, fingerprint),
         )
         self.session = session
+        self._joined = session
         fit.session = session
         fit.has_joined = True
         # A compiled step's momentum cannot be shortened. Without that, SGD could diverge, and a
@@ -617,3 +657,12 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.stop_signal = session.stop_signal
             if self._data is not None:
                 self._data.close()
+
+
+def _save_whole(method: Method, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Overwrite a local file that other nodes may be writing or reading."""
+    if not kwargs.get("overwrite") or "://" in str(filepath):
+        return method(filepath, *args, **kwargs)
+    path = Path(filepath)
+    with staged(path.parent, path.parent) as folder:
+        return method(str(folder / path.name), *args, **kwargs)

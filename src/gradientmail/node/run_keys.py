@@ -6,6 +6,7 @@ from gradientmail.features.departures import keys as departures
 from gradientmail.features.diagnostics import keys as diagnostics
 from gradientmail.features.first_upload import keys as first_upload
 from gradientmail.features.job import keys as job
+from gradientmail.features.main_node import keys as main_node
 from gradientmail.features.metrics import keys as metrics
 from gradientmail.features.model_state import keys as model_state
 from gradientmail.features.queues import keys as queues
@@ -25,6 +26,7 @@ FOLDERS = (
     diagnostics.STARTS,
     sharding.SEEDS,
     sharding.CURSORS,
+    main_node.MAIN,
     queues.UNITS,
     queues.QUEUE,
     queues.BARRIERS,
@@ -38,6 +40,7 @@ _OWNERS = (
     diagnostics,
     first_upload,
     job,
+    main_node,
     metrics,
     model_state,
     queues,

@@ -3,24 +3,28 @@
 A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
 from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
 trainer that calls it, and wraps six of the trainer's methods during training. If the trainer's
-constructor gets the callback, it also wraps ``train``.
+constructor gets the callback, it also wraps ``train``. Logging, saving and pushing go on after
+training, so those are wrapped in their classes.
 """
 
+import weakref
 from contextlib import ExitStack
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
+from transformers.trainer_callback import CallbackHandler
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
+from gradientmail.integrations.common.run_position import RUN_SAMPLES, RUN_STEP
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
-from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers import curves, hub, internals, saving
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     checkpoint_to_load_manually,
@@ -57,6 +61,8 @@ class GradientMailCallback(TrainerCallback):
             ``trial-1``, and so on.
         model_files: whether the run keeps the model's configuration and tokenizer, for
             ``gradientmail export``.
+        manage_outputs: whether the loggers get the run's step and totals, nodes that share a
+            folder keep each other's files intact, and only the main node pushes to the Hub.
         options: passed to ``Session``.
 
     """
@@ -64,6 +70,8 @@ class GradientMailCallback(TrainerCallback):
     _trainer_session: TrainerSession | None = None
     """Manages the session of the latest call of ``train``."""
     _training: TrainCall | None = None
+    _state: weakref.ref[Any] | None = None
+    """The ``TrainerState`` of that call, if the callback manages its outputs."""
     _stores_files = True
     _current: CallbackOptions | None = None
     """The options of the ``train`` call that is under way."""
@@ -81,17 +89,25 @@ class GradientMailCallback(TrainerCallback):
         resume: bool = True,
         sweep: bool = False,
         model_files: bool = True,
+        manage_outputs: bool = True,
         **options: Any,
     ) -> None:
         self._arguments = CallbackOptions.checked(
-            mailbox, count, total_samples, options, deal=deal, resume=resume, sweep=sweep
+            mailbox,
+            count,
+            total_samples,
+            options,
+            deal=deal,
+            resume=resume,
+            sweep=sweep,
+            manage_outputs=manage_outputs,
         )
         self._stores_files = model_files
         offer_checkpoints()
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, which has not joined."""
-        return vars(self) | {"_trainer_session": None, "_training": None}
+        return vars(self) | {"_trainer_session": None, "_training": None, "_state": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(upgrade.pickled_callback(state, CallbackOptions))
@@ -100,6 +116,11 @@ class GradientMailCallback(TrainerCallback):
     def session(self) -> Session | None:
         """The open session; None before and after training."""
         return self._trainer_session.session if self._trainer_session else None
+
+    @property
+    def is_main(self) -> bool:
+        """``Session.is_main``, during and after training. It is False before."""
+        return self._trainer_session is not None and self._trainer_session.is_main
 
     @property
     def stop_signal(self) -> int | None:
@@ -125,6 +146,7 @@ class GradientMailCallback(TrainerCallback):
                 kwargs["resume_from_checkpoint"] = None
         try:
             with ExitStack() as undo:
+                curves.separate_logs(trainer, self._current, undo)
                 wrap(trainer, "set_initial_training_values", self._with_spare_epoch, undo)
                 return method(trainer, *args, **kwargs)
         except KeyboardInterrupt:
@@ -179,6 +201,10 @@ class GradientMailCallback(TrainerCallback):
             raise
         self._training = training
         self._trainer_session = training.trainer_session
+        if arguments.manage_outputs:
+            _wrap_outputs()
+            self._state = weakref.ref(state)
+            hub.tell_of_pushes(trainer)
         # Put this callback after the others, so that it sees their requests to stop, but before
         # those that print. Make a new list, because the trainer is iterating over the old one.
         trainer.callback_handler.callbacks = sorted(
@@ -214,6 +240,9 @@ class GradientMailCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Shorten the line that is printed next."""
+        # ``evaluate`` also returns this dict, and a hyperparameter search adds up its entries.
+        for name in (RUN_STEP, RUN_SAMPLES):
+            kwargs["logs"].pop(name, None)
         if self._training is not None:
             self._training.shorten(kwargs["logs"])
             self._training.check_stop(args, state, control)
@@ -243,3 +272,44 @@ def offer_checkpoints() -> None:
         return method(trainer, *args, **kwargs)
 
     Trainer.train = train  # type: ignore[method-assign, bad-assignment]
+
+
+def _managing(callbacks: list[Any], state: Any) -> TrainerSession | None:
+    """Return the session that manages the outputs of the training with this ``state``, if any."""
+    for callback in callbacks:
+        if isinstance(callback, GradientMailCallback) and (trained := callback._state):  # noqa: SLF001
+            return callback._trainer_session if trained() is state else None  # noqa: SLF001
+    return None
+
+
+@cache
+def _wrap_outputs() -> None:
+    """Wrap the methods that log, save and push. A trainer without our callback is not affected."""
+    log_method = CallbackHandler.on_log
+
+    @wraps(log_method)
+    def on_log(self: Any, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
+        with ExitStack() as stack:
+            if session := _managing(self.callbacks, state):
+                position = session.run_position
+                stack.enter_context(curves.as_of_run(position, self.callbacks, state, logs))
+            return log_method(self, args, state, control, logs, **kwargs)
+
+    CallbackHandler.on_log = on_log  # type: ignore[method-assign, bad-assignment]
+    _manage("push_to_hub", hub.push)
+    _manage("save_model", saving.save_model)
+    _manage("save_metrics", saving.save_figures)
+    _manage("save_state", saving.save_figures)
+
+
+def _manage(name: str, wrapper: Method) -> None:
+    """Let a method of ``Trainer`` go through ``wrapper``, if a session manages the outputs."""
+    method = getattr(Trainer, name)
+
+    @wraps(method)
+    def managed(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if session := _managing(trainer.callback_handler.callbacks, trainer.state):
+            return wrapper(method, trainer, session, *args, **kwargs)
+        return method(trainer, *args, **kwargs)
+
+    setattr(Trainer, name, managed)
