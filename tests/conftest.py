@@ -26,6 +26,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
+# No test may reach Hugging Face's own servers by an hf:// address. Nobody listens on this port.
+os.environ["GRADIENTMAIL_HF_ENDPOINT"] = "http://127.0.0.1:9"
+
 # Many processes share few cores, so PyTorch's idle threads must sleep instead of spinning.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin regardless

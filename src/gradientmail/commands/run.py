@@ -23,7 +23,7 @@ from gradientmail.features.admission.admission import LATE
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.sweep import is_sweep_unfinished
-from gradientmail.mailbox.description import description_of
+from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
 from gradientmail.node.records import Exchange
@@ -287,6 +287,8 @@ async def _check_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> bool
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")
     exchange = Exchange(with_few_retries(store))
     manifest = await find_manifest(exchange)
+    if manifest is None and not is_sweep:
+        await check_new_run(store)
     if manifest is not None and not await may_be_failed_attempt(exchange, manifest):
         existing = read_run(manifest)
         matching_run(manifest, existing.schema, algorithm, existing.averaged)

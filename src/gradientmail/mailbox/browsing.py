@@ -10,19 +10,20 @@ from urllib.parse import quote
 
 from gradientmail.mailbox.base import Browsable, Mailbox
 from gradientmail.mailbox.cloud.store import CloudMailbox
-from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.mailbox.urls import (
     cloud_address,
     open_to_read,
+    open_with_key,
     path_of,
-    s3_arguments,
     ssh_address,
     with_few_retries,
 )
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
-WHOLE_BUCKET = re.compile(r"(?P<scheme>s3|gs|az|abfss)://[^/?]+/?(\?.*)?", re.IGNORECASE)
+WHOLE_BUCKET = re.compile(
+    r"((?P<cloud>gs|az|abfss)://|s3://|hf://buckets/[^/?]+/)[^/?]+/?(\?.*)?", re.IGNORECASE
+)
 """Matches the URL of a bucket without a prefix, which no run may have."""
 
 WHOLE_HOME = re.compile(r"ssh://[^/?]+/~/?", re.IGNORECASE)
@@ -78,13 +79,10 @@ def open_to_browse(url: str, *, at_once: int, customer_key: str = "") -> Mailbox
         return open_to_read(url, at_once=at_once, customer_key=customer_key)
     any_run = url_below(url, "run")
     store: Mailbox
-    if whole["scheme"].lower() == "s3":
-        arguments = s3_arguments(any_run) | {"prefix": ""}
-        if customer_key:
-            arguments["parameters"]["SSECustomerKey"] = customer_key
-        store = S3Mailbox(**arguments, max_concurrency=at_once)
-    else:
+    if whole["cloud"]:
         store = CloudMailbox(replace(cloud_address(any_run), prefix=""), max_concurrency=at_once)
+    else:
+        store = open_with_key(any_run, customer_key, prefix="", max_concurrency=at_once)
     return with_few_retries(store)
 
 

@@ -1,11 +1,13 @@
 """``StoreDescription``: what a store says about itself, beyond the four operations of a mailbox."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Literal
 
 from gradientmail.mailbox.base import Caution
+from gradientmail.mailbox.quota import Quota
 
 PRIVATE_DOMAINS = (".localhost", ".local", ".internal", ".home.arpa")
 
@@ -30,6 +32,10 @@ class StoreDescription:
     """The provider, if the store's address names it."""
     soft_delete: Callable[[str], Caution] | None = None
     """If the store may bill for deleted objects, returns that warning for a cost in words."""
+    find_quota: Callable[[bool], Quota | None] = lambda _is_read: None
+    """Returns the newest known quota for reads of objects (True), or for other requests (False)."""
+    check_new_run: Callable[[], None] | None = None
+    """Raises ``MailboxRefused`` if no run may be created here. It blocks while it finds out."""
 
     @property
     def is_local(self) -> bool:
@@ -50,6 +56,12 @@ class StoreDescription:
         """Return ``AWS``, ``Google`` or ``Azure`` for a store that has answered, or else ``""``."""
         host = self.find_host()
         return "AWS" if host.startswith("s3") and ".amazonaws.com" in host else self.cloud
+
+
+async def check_new_run(store: object) -> None:
+    """Raise ``MailboxRefused`` if no run may be created in ``store``, as in a public bucket."""
+    if check := description_of(store).check_new_run:
+        await asyncio.to_thread(check)
 
 
 def description_of(store: object) -> StoreDescription:

@@ -30,16 +30,16 @@ def divide_up(dividend: int, divisor: int) -> int:
     return (dividend + divisor - 1) // divisor
 
 
-def cut(nbytes: int, width: int) -> list[tuple[int, int]]:
+def cut(nbytes: int, width: int, least: int = 0) -> list[tuple[int, int]]:
     """Start and stop offsets of an object's parts, for ``width`` parallel transfers.
 
-    All but the last have equal size, as some stores require. S3 allows 10,000 parts of 5 GiB, or
-    48.8 TiB; a larger object is a ``ValueError``.
+    All but the last have equal size, as some stores require, and at ``least`` that many bytes. S3
+    allows 10,000 parts of 5 GiB, or 48.8 TiB; a larger object is a ``ValueError``.
     """
     if nbytes > MAX_OBJECT_BYTES:
         raise ValueError(f"an object of {nbytes} bytes is larger than S3's limit of 48.8 TiB")
     size = divide_up(nbytes, 2 * width)  # two parts for each transfer
     size = min(max(size, PART_BYTES), USUAL_PART_BYTES)
-    size = max(size, divide_up(nbytes, MAX_PARTS))
+    size = max(size, least, divide_up(nbytes, MAX_PARTS))
     size = divide_up(size, MIB) * MIB
     return [(start, min(start + size, nbytes)) for start in range(0, nbytes, size)]

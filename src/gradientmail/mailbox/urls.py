@@ -1,6 +1,7 @@
 """Opens a mailbox by its URL.
 
     s3://bucket/prefix?endpoint=https://…&region=…&checksums=…&addressing=…&RequestPayer=…
+    hf://buckets/user/bucket/prefix?public=true
     gs://bucket/prefix?endpoint=https://…
     az://container/prefix?account=…&endpoint=https://…
     abfss://container@account.dfs.core.windows.net/prefix
@@ -34,8 +35,8 @@ if TYPE_CHECKING:  # a store that needs a server is imported with its first addr
 
 FORMS = (
     "write s3://bucket/prefix?endpoint=https://host&region=name, gs://bucket/prefix, "
-    "az://container/prefix?account=name, ssh://user@host/path, file:///folder, memory://name or "
-    "the path of a folder"
+    "az://container/prefix?account=name, hf://buckets/user/bucket/prefix, ssh://user@host/path, "
+    "file:///folder, memory://name or the path of a folder"
 )
 SCHEME = re.compile(r"([a-z][a-z0-9+.-]+):/|(s3|ssh|file|memory):", re.IGNORECASE)
 S3_URL = re.compile(
@@ -50,6 +51,12 @@ S3_OPTIONS = {
     "addressing": "addressing",
 }
 """The arguments of ``S3Mailbox``, by their names in a URL."""
+S3_SCHEMES = ("s3", "hf")
+HF_URL = re.compile(
+    r"(?i:hf)://buckets/(?P<namespace>\w[\w.-]*)/(?P<bucket>\w[\w.-]*)/(?P<prefix>[^?#]+?)/?"
+    r"(?P<public>\?public=true)?",
+    re.ASCII,
+)
 CLOUD_OPTIONS = {
     "gs": ("endpoint",),
     "az": ("account", "endpoint"),
@@ -86,7 +93,7 @@ _memory_mailboxes_lock = lock_over_forks()
 
 
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
-    """Open a folder, or the URL ``ssh://``, ``s3://``, ``gs://``, ``az://`` or ``memory://``.
+    """Open a folder, or a URL: ``ssh://``, ``s3://``, ``hf://``, ``gs://``, ``az://``, ``memory://``.
 
     A plain path is taken literally, and may be relative to the current directory. A leading ``~``
     is refused, not expanded. Percent-encoding is decoded only in URLs. ``create=False`` is for
@@ -105,6 +112,9 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     * ``addressing``: ``auto``, ``path`` or ``virtual``
     * any entry of ``parameters`` except ``SSECustomerKey``, such as ``RequestPayer=requester``
 
+    ``hf://buckets/user/bucket/prefix`` is a bucket of Hugging Face, through its S3 gateway. A new
+    run in a public bucket is refused, unless the URL ends with ``?public=true``.
+
     ``gs://``, ``az://`` and ``abfss://`` open a ``CloudMailbox``, and take ``endpoint``. Azure's
     ``account`` may also come from ``AZURE_STORAGE_ACCOUNT_NAME`` or a connection string.
 
@@ -122,7 +132,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
         return FilesystemMailbox(folder, create=create)
     if _scheme(url) in CLOUD_OPTIONS:
         return _open_cloud(url)
-    if _scheme(url) == "s3":
+    if _scheme(url) in S3_SCHEMES:
         return _open_s3(url)
     if _scheme(url) == "ssh":
         return _open_ssh(url, create=create)
@@ -137,7 +147,7 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     """
     if _scheme(url) in CLOUD_OPTIONS:
         return with_few_retries(_open_cloud(url, max_concurrency=at_once))
-    if _scheme(url) != "s3":
+    if _scheme(url) not in S3_SCHEMES:
         return with_few_retries(open_mailbox(url, create=False))
     store = _open_s3(url, customer_key, max_concurrency=at_once, allow_overwrites=True)
     store.limit_ranges(RANGES_AT_ONCE)
@@ -151,7 +161,7 @@ def with_few_retries(store: Mailbox) -> Mailbox:
 
 def open_with_key(url: str, customer_key: str, *, create: bool = True, **options: Any) -> Mailbox:
     """Like ``open_mailbox``, but pass ``options`` and any ``customer_key`` to an S3 store."""
-    if _scheme(url) != "s3":
+    if _scheme(url) not in S3_SCHEMES:
         return open_mailbox(url, create=create)
     return _open_s3(url, customer_key, **options)
 
@@ -172,12 +182,32 @@ def _open_ssh(url: str, *, create: bool) -> Mailbox:
 
 
 def _open_s3(url: str, customer_key: str = "", **options: Any) -> "S3Mailbox":
+    """``options`` are arguments of ``S3Mailbox``, and replace those in the URL."""
+    from gradientmail.mailbox.s3.hugging_face import GATEWAY, HuggingFaceMailbox
     from gradientmail.mailbox.s3.store import S3Mailbox
 
+    if _scheme(url) == "hf":
+        return HuggingFaceMailbox(**(_hf_arguments(url) | options))
     arguments = s3_arguments(url)
+    server, _, namespace = arguments.get("endpoint_url", "").removesuffix("/").rpartition("/")
+    if server == GATEWAY:  # however it is spelled, the bucket may be public
+        place = {"bucket": arguments["bucket"], "prefix": arguments["prefix"]}
+        return HuggingFaceMailbox(namespace, **(place | options))
     if customer_key:
         arguments["parameters"]["SSECustomerKey"] = customer_key
-    return S3Mailbox(**arguments, **options)
+    return S3Mailbox(**(arguments | options))
+
+
+def _hf_arguments(url: str) -> dict[str, Any]:
+    """The arguments of ``HuggingFaceMailbox`` that an ``hf://`` URL stands for."""
+    found = HF_URL.fullmatch(url)
+    if found is None:
+        raise ValueError(
+            "write hf://buckets/user/bucket/prefix, with a separate prefix for each run. Only a "
+            "bucket can hold a run, and the only option is ?public=true at the end"
+        )
+    prefix = check_key(_decoded(found["prefix"]))
+    return found.groupdict() | {"prefix": prefix, "public": bool(found["public"])}
 
 
 def is_on_a_disk(url: str) -> bool:
@@ -299,7 +329,7 @@ def _scheme(url: str) -> str:
             "SSECustomerKey goes into S3Mailbox's parameters or, for a command, into "
             f"{KEY_VARIABLE}"
         )
-    if scheme not in ("s3", "ssh", "file", "memory", *CLOUD_OPTIONS):
+    if scheme not in ("ssh", "file", "memory", *S3_SCHEMES, *CLOUD_OPTIONS):
         raise ValueError(f"{scheme}:// is not a supported kind of mailbox; {FORMS}")
     return scheme
 

@@ -50,7 +50,7 @@ from gradientmail.features.scratch.budget import Budget
 from gradientmail.features.scratch.folder import open_scratch
 from gradientmail.features.timing.costs import costs_of
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.description import description_of
+from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.node.arguments import Binding, in_the_runs_names, options_for
 from gradientmail.node.checkpoint import Checkpoint, differs
 from gradientmail.node.counting import Counting
@@ -220,6 +220,7 @@ class Joiner(core.Joiner):
     async def _new_fragments(
         self, parameters: Parameters, wanted: PublishedOptions
     ) -> Sequence[Fragment]:
+        await self._on_loop(check_new_run(self._store))
         algorithm = options_for(parameters, self._wanted)
         fragments = cut_into_fragments(parameters.schema, algorithm, parameters.averaged)
         await self._open_scratch(fragments, algorithm)

@@ -1,6 +1,7 @@
 """Runs all checks of a store within a time limit, measures its latency, and cleans up."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,14 +13,17 @@ from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.checks import BrokenGuarantee
 from gradientmail.commands.stores.trial import Trial
 from gradientmail.core.syncer.run_discovery import find_manifest
-from gradientmail.errors import GradientMailError, ProtocolError
+from gradientmail.errors import GradientMailError, MailboxRefused, ProtocolError
 from gradientmail.mailbox.base import Caution, Cautious, Mailbox
+from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.node.records import Exchange
 
 SILENT_SECONDS = 20.0
 """A store that gives no answer for this long counts as unreachable."""
 INTERRUPTED_SECONDS = 2.0
 """After Ctrl-C, the cleanup waits this long for each answer."""
+QUOTA_SHARE = 0.1
+"""The listing test uses at most this share of a store's quota of requests."""
 MORE_TIME = "allow more with --seconds"
 
 type Check = Callable[[Trial], Awaitable[str]]
@@ -108,7 +112,7 @@ async def examine(writer: Mailbox, reader: Mailbox, extent: Extent) -> Examinati
 async def _checked(store: Trial, extent: Extent) -> Examination:
     """Run every check in turn. If one of the first two fails, the rest would only fail too."""
     chosen = ESSENTIAL | {
-        "many keys": partial(checks.many_keys, count=extent.keys),
+        "many keys": partial(_many_keys, most=extent.keys),
         "large object": partial(checks.large_object, nbytes=extent.large_bytes),
         "run": _look_for_run,
     }
@@ -155,9 +159,20 @@ def no_answer(check: str, seconds: float) -> Finding:
     return Finding(check, "fault", f"no answer within {seconds:.0f} s", UNREACHED)
 
 
+async def _many_keys(store: Trial, most: int) -> str:
+    """Each key costs a request, so a store with a quota gets fewer."""
+    quota = description_of(store.writer).find_quota(False)
+    affordable = most if quota is None else math.ceil(QUOTA_SHARE * quota.requests)
+    return await checks.many_keys(store, min(most, affordable))
+
+
 async def _look_for_run(store: Trial) -> str:
     if await store.until_answered(partial(find_manifest, Exchange(store.reader))):
         return "one is here already: sessions with this address will join it"
+    try:
+        await check_new_run(store.writer)
+    except MailboxRefused as error:
+        raise ProtocolError(str(error)) from None
     return "none is here yet: the first session will create it"
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
 from gradientmail.mailbox.bucket import Bucket, Content, persist
+from gradientmail.mailbox.quota import Quota
 from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.client import Client, Options
 from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
@@ -51,7 +52,9 @@ class S3Bucket(Bucket):
         self._name = name
         self._sends_checksums = options.checksums == "when_supported"
         self._lock = threading.Lock()
-        self._client = Client(options)
+        self.quotas: dict[bool, Quota] = {}
+        """The quotas that the store has stated last, for reads (True) and other requests."""
+        self._client = Client(options, self.quotas)
         self._renewed_at = -math.inf
         self._answered = False
 
@@ -294,12 +297,13 @@ class S3Bucket(Bucket):
             return False
         with self._lock:
             if self._client is client and time.monotonic() - self._renewed_at >= RENEW_SECONDS:
-                self._client = Client(self.options)
+                self._client = Client(self.options, self.quotas)
                 self._renewed_at = time.monotonic()
             return self._client is not client
 
     def _error(self, doing: str, failure: Failure) -> Exception:
-        return translate(failure, f"{doing} in {self.where}", answered=self._answered)
+        doing = f"{doing} in {self.where}"
+        return translate(failure, doing, answered=self._answered, hints=self.options.hints)
 
 
 def _range_of(answer: Mapping[str, Any]) -> tuple[int, int, int]:

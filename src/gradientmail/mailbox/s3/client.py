@@ -1,15 +1,17 @@
 """Makes one request through botocore. No other file imports boto3 or botocore."""
 
+import os
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache
-from typing import Any, Literal
+from functools import cache, partial
+from typing import Any, Literal, NamedTuple
 
 from gradientmail.errors import MissingExtra
+from gradientmail.mailbox.quota import Quota, stated_quota
 from gradientmail.mailbox.s3.errors import (
     ARGUMENTS,
     CREDENTIALS,
@@ -37,6 +39,13 @@ type Addressing = Literal["auto", "path", "virtual"]
 type Checksums = Literal["when_supported", "when_required"]
 
 
+class Keys(NamedTuple):
+    """An access key and its secret."""
+
+    access_key: str
+    secret_key: str
+
+
 @dataclass(frozen=True, slots=True)
 class Options:
     """The connection settings of an S3 client. ``S3Mailbox`` documents them as its arguments."""
@@ -47,6 +56,12 @@ class Options:
     addressing: Addressing
     checksums: Checksums
     parameters: Mapping[str, str | bytes]
+    find_keys: Callable[[], Keys] | None = None
+    """Replaces boto3's search for credentials, and raises if there are none."""
+    hints: Mapping[str | int, str] = field(default_factory=dict)
+    """Advice that replaces the entries of ``errors.HINTS``."""
+    part_bytes: int = 0
+    """The size of an upload's parts, if the store asks for one."""
 
 
 def require_boto3() -> None:
@@ -60,11 +75,30 @@ def require_boto3() -> None:
         raise MissingExtra("s3", "boto3", too_old=boto3.__version__)
 
 
+def stored_keys(profile: str) -> Iterator[Keys]:
+    """Yield the keys in the environment, then those of AWS_PROFILE, ``profile`` and the default.
+
+    Unlike boto3's own search, it asks no service and starts no program.
+    """
+    import botocore.session
+
+    profiles = botocore.session.get_session().full_config["profiles"]
+    names = os.environ.get("AWS_PROFILE"), profile, "default"
+    environment = {name.lower(): value for name, value in os.environ.copy().items()}
+    for place in (environment, *(profiles.get(name, {}) for name in names)):
+        access_key = place.get("aws_access_key_id", "").strip()
+        secret_key = place.get("aws_secret_access_key", "").strip()
+        if access_key and secret_key:
+            yield Keys(access_key, secret_key)
+
+
 class Client:
     """Sends requests to S3, with the credentials that boto3 finds at the first one. Thread-safe."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, quotas: dict[bool, Quota]) -> None:
+        """``quotas`` gets what each answer states, under whether the request has read an object."""
         self._options = options
+        self._quotas = quotas
         self._lock = threading.Lock()
         self._session: Any = None
         self._clients: dict[float, Any] = {}  # botocore fixes the timeout for each client
@@ -98,25 +132,29 @@ class Client:
     def _signed_in(self, timeout: float) -> Any:
         """The client for ``timeout``. Fetching the keys here tells their errors from S3's."""
         with self._lock:
-            self._session = self._session or _new_session(self._options.region)
+            self._session = self._session or _new_session(self._options)
             credentials = self._session.get_credentials()
             if credentials is None:
                 raise LookupError("boto3 found no credentials")
             if timeout not in self._clients:
-                self._clients[timeout] = _new_client(self._session, self._options, timeout)
-                self.endpoint = self._clients[timeout].meta.endpoint_url
+                client = _new_client(self._session, self._options, timeout)
+                client.meta.events.register("after-call.s3", partial(_note_quota, self._quotas))
+                self._clients[timeout] = client
+                self.endpoint = client.meta.endpoint_url
         keys = credentials.get_frozen_credentials()
         if not f"{keys.access_key}{keys.token}".isprintable():  # urllib3's error would quote them
             raise ValueError("the access key or the session token contains a line break")
         return self._clients[timeout]
 
 
-def _new_session(region: str | None) -> Any:
+def _new_session(options: Options) -> Any:
     import botocore.session
 
     session = botocore.session.get_session()
-    if region is not None:
-        session.set_config_variable("region", region)  # also for the service that issues keys
+    if options.region is not None:  # also for the service that issues keys
+        session.set_config_variable("region", options.region)
+    if options.find_keys is not None:
+        session.set_credentials(*options.find_keys())
     session.register_component("data_loader", _loader())
     parsers = session.get_component("response_parser_factory")
     parsers.set_parser_defaults(timestamp_parser=_parse_time)
@@ -161,6 +199,11 @@ def _parse_time(value: Any) -> datetime:
         with suppress(ValueError):
             return datetime.fromisoformat(value)
     return parse_timestamp(value)
+
+
+def _note_quota(quotas: dict[bool, Quota], http_response: Any, model: Any, **_: Any) -> None:
+    if quota := stated_quota(http_response.headers):
+        quotas[model.name == "GetObject"] = quota
 
 
 def _send_small_body_at_once(request: Any, **_: Any) -> None:

@@ -3,6 +3,8 @@
 The message quotes the store. A hint follows where the store's own message does not say what to do.
 """
 
+from collections.abc import Mapping
+
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.redacting import KEY_VARIABLE, redacted
@@ -105,13 +107,19 @@ class Failure(Exception):
         return is_busy or self.code in TRANSIENT_CODES
 
 
-def translate(failure: Failure, doing: str, *, answered: bool) -> GradientMailError:
-    """The error for ``failure``. ``answered`` says whether the store has ever served a request."""
+def translate(
+    failure: Failure, doing: str, *, answered: bool, hints: Mapping[str | int, str]
+) -> GradientMailError:
+    """The error for ``failure``. ``answered`` says whether the store has ever served a request.
+
+    ``hints`` replace entries of ``HINTS``.
+    """
     if failure.status in (429, 503) or failure.code in THROTTLING_CODES:
         return Throttled(f"{doing}: {failure}")
     if failure.is_transient:
         return MailboxUnavailable(f"{doing}: {failure}")
-    hint = HINTS.get(failure.code) or HINTS.get(failure.status, "check the mailbox's arguments")
+    hints = {**HINTS, **hints}
+    hint = hints.get(failure.code) or hints.get(failure.status, "check the mailbox's arguments")
     is_outage = answered and failure.code in MENDABLE_CODES
     message = f"{doing}: {failure}; {hint}"
     return MailboxUnavailable(message) if is_outage else MailboxRefused(message)

@@ -109,9 +109,10 @@ class S3Mailbox:
         return f"S3Mailbox({self.bucket!r}, {self.prefix!r}{where})"
 
     def describe_store(self) -> StoreDescription:
-        """Say where the requests go, which boto3's configuration may decide."""
+        """Say where the requests go, which boto3's configuration may decide, and their quota."""
         return StoreDescription(
-            find_host=lambda: urlsplit(self._connected().endpoint).hostname or ""
+            find_host=lambda: urlsplit(self._connected().endpoint).hostname or "",
+            find_quota=lambda is_read: self._connected().quotas.get(is_read),  # noqa: PLW0108
         )
 
     def __str__(self) -> str:
@@ -157,7 +158,9 @@ class S3Mailbox:
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
                 return await bucket.lanes.run(bucket.create, name, bytes(view))
-            whole_bytes = WHOLE_BYTES if bucket.takes_parts else MAX_WHOLE_BYTES
+            whole_bytes = bucket.options.part_bytes or WHOLE_BYTES
+            if not bucket.takes_parts:
+                whole_bytes = MAX_WHOLE_BYTES
             if view.nbytes <= whole_bytes or not named_hash(name):
                 return await _send_whole(bucket, name, view)
             try:
@@ -203,7 +206,11 @@ class S3Mailbox:
         lanes.bulk_width = min(lanes.bulk_width, most)
 
     def _connect(self) -> S3Bucket:
-        return S3Bucket(self.bucket, self._base, Options(**self._options))
+        return S3Bucket(self.bucket, self._base, Options(**self._options, **self._preset()))
+
+    def _preset(self) -> dict[str, Any]:
+        """The further ``Options`` that a subclass sets for its service."""
+        return {}
 
     def _connected(self) -> S3Bucket:
         """This process's threads and connections. A forked child gets new ones."""
@@ -265,7 +272,7 @@ async def _send_parts(bucket: S3Bucket, name: str, view: memoryview) -> bool:
     lanes = bucket.lanes
     if await lanes.run(bucket.exists, name):
         return False
-    pieces = cut(view.nbytes, lanes.bulk_width)
+    pieces = cut(view.nbytes, lanes.bulk_width, bucket.options.part_bytes)
     abandoned = threading.Event()
     parts: list[object] = [None] * len(pieces)
     upload = await lanes.run(bucket.begin, name)
