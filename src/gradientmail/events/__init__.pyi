@@ -84,6 +84,7 @@ from .resources import (
     Downloading as Downloading,
     MemoryPlanned as MemoryPlanned,
     MemoryShort as MemoryShort,
+    QuotaFound as QuotaFound,
     ScratchFailed as ScratchFailed,
     StoreThrottled as StoreThrottled,
     Uploading as Uploading,

@@ -25,7 +25,7 @@ from gradientmail.events.lifecycle import (
 from gradientmail.events.loops import StoppedEarly, WaitingForOtherData
 from gradientmail.events.outages import Outage, OutageEnded, OutageFilter
 from gradientmail.events.problems import StoreAvailable, TrainsAlone
-from gradientmail.events.resources import Downloading, Uploading
+from gradientmail.events.resources import Downloading, QuotaFound, Uploading
 from gradientmail.events.terminal import write_line
 from gradientmail.utils.daemon_calls import is_main_thread
 
@@ -51,6 +51,7 @@ SHOWN = (
     WaitingForCreator,
     Uploading,
     Downloading,
+    QuotaFound,
     Closing,
     StoppedEarly,
     WaitingForOtherData,

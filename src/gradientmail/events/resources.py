@@ -2,7 +2,7 @@
 
 from logging import DEBUG, INFO, WARNING
 
-from gradientmail.events.base import Event, event_class, shown_bytes
+from gradientmail.events.base import Event, event_class, shown_bytes, shown_seconds
 from gradientmail.events.spelling import as_user_writes
 
 
@@ -102,6 +102,21 @@ def _under_way(doing: str, done: int, total: int, seconds: float) -> str:
         return text
     rate = done / seconds
     return f"{text}, {shown_bytes(round(rate))}/s, about {(total - done) / rate:.0f} s left"
+
+
+@event_class(INFO)
+class QuotaFound(Event):
+    """The store limits its requests, and the run will sync only as often as that allows."""
+
+    requests: int
+    seconds: float
+
+    def __str__(self) -> str:
+        override = as_user_writes("max_requests_per_minute=N")
+        return (
+            f"the store allows {self.requests:,} requests in {shown_seconds(self.seconds)}, and the "
+            f"nodes will share them; {override} sets another limit"
+        )
 
 
 @event_class(WARNING)

@@ -45,6 +45,7 @@ from gradientmail.features.options.fine_tuning import is_fine_tuning
 from gradientmail.features.options.rules import rules_of
 from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.outages.watch import OutageWatch
+from gradientmail.features.rate_limit.budget import RequestBudget
 from gradientmail.features.rate_limit.paced_mailbox import PacedMailbox
 from gradientmail.features.scratch.budget import Budget
 from gradientmail.features.scratch.folder import open_scratch
@@ -67,6 +68,7 @@ from gradientmail.node.run import Run, matching_run
 from gradientmail.node.running_node import RunningNode
 from gradientmail.node.settings import Settings
 from gradientmail.node.shared_state import SharedState
+from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 
 
@@ -127,14 +129,18 @@ class Joiner(core.Joiner):
     ) -> None:
         """``backend`` is that of the model. Nothing is read or written yet."""
         self._outages = OutageWatch(store, shared_state.outage, shared_state, executors.clock, emit)
-        budget = settings.max_requests_per_minute
-        self._paced = PacedMailbox(
-            self._outages, settings, executors.clock, emit, per_minute=budget
+        self._description = description_of(store)
+        self._budget = RequestBudget(
+            shared_state.requests,
+            executors.clock,
+            emit,
+            per_minute=settings.max_requests_per_minute,
+            find_quota=self._description.find_quota,
         )
+        self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
         super().__init__(store, settings, backend, shared_state, executors, emit)
         self._settings: Settings = settings
         self._shared_state: SharedState = shared_state
-        self._description = description_of(store)
         self._request = Request()
         self._wanted: DiLoCo | None = None
         self._existing: core_records.Manifest | None = None
@@ -163,6 +169,7 @@ class Joiner(core.Joiner):
             self._announce(partial(Syncer, self.connection, context, plugins))
         )
         self._shared_state.anchors.clear()  # no learner would ever replace them
+        await self._on_loop(inline(self._budget.end_joining))
         return syncer
 
     @override
@@ -382,7 +389,11 @@ class Joiner(core.Joiner):
 
     @override
     def _poller(self, run: core_run.Run, observe: Observe) -> RunPoller:
-        least_poll = partial(self._paced.least_poll, fragments=len(run.fragments))
+        least_poll = partial(
+            self._paced.least_poll,
+            fragments=len(run.fragments),
+            is_adaptive=Run.of(run).timing.weighs_costs,
+        )
         listeners = Listeners(self._emit, observe, self.connection.renewer.look_for_own, least_poll)
         return RunPoller(
             self._exchange,
@@ -437,6 +448,7 @@ class Joiner(core.Joiner):
         self._outages.is_training = True
         syncer = await self._start_syncer(context, parameters, plugins)
         await self._on_loop(evaluations.recall())
+        await self._on_loop(inline(self._budget.end_joining))
         learner = self._request.make_learner(
             parameters,
             run,

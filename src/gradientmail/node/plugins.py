@@ -41,7 +41,12 @@ def aggregator_plugins(context: Context, settings: Settings, shared_state: Share
             FormatStamp(),
         ),
         update_rule=RecipeRule,
-        pacing=partial(MeasuredPacing, policy=run.timing, is_billed=bool(settings.is_billed)),
+        pacing=partial(
+            MeasuredPacing,
+            policy=run.timing,
+            is_billed=bool(settings.is_billed),
+            least_round=lambda: shared_state.requests.least_round,
+        ),
         commits=commits,
         retention=partial(KeptVersions, pinned=best_round),
     )
@@ -63,6 +68,7 @@ def training_plugins(
         SpeedReport(context, run.timing, shared_state.costs, is_billed=bool(settings.is_billed)),
         Timekeeper(context, shared_state, shared_state.costs, began_at),
         evaluations,
+        shared_state.requests,
         StateTransfers(context, shared_state, shared_state.model_state),
     )
     loader = plugins.loader

@@ -113,6 +113,7 @@ class RunningNode(core.RunningNode):
         holds the newest commits, unless they lack its training. ``wait(seconds)`` must return when
         the shared state has news, or after that time.
         """
+        self.shared_state.requests.is_training = False
         # A trainer that repeats an early stop leaves its one step uncounted, to discard it.
         may_be_unseen = reason is not StopReason.EARLY and not self._holds_result()
         self._has_moved_unseen = may_be_unseen and self.checkpoint.has_moved_unseen()

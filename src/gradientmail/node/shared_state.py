@@ -8,6 +8,7 @@ from gradientmail.events import Event
 from gradientmail.features.job.state import JobState
 from gradientmail.features.model_state.stored_state import StateQueue
 from gradientmail.features.outages.watch import OutageState
+from gradientmail.features.rate_limit.budget import RequestState
 from gradientmail.features.timing.loop_load import LoopCosts
 
 
@@ -22,6 +23,7 @@ class SharedState(core.SharedState):
         self.model_state = StateQueue()
         self.outage = OutageState()
         self.costs = LoopCosts()
+        self.requests = RequestState()
 
     @override
     def release(self) -> None:

@@ -49,6 +49,7 @@ def period_limit(record: RoundRecord) -> str:
         "polls": "polls",
         "egress": "the price of egress",
         "requests": "the price of requests",
+        "quota": "the quota of requests",
         "files": "the number of stored files",
         "delay": "the delay of commits",
     }

@@ -1,6 +1,8 @@
 """Reports each node's speeds in its snapshots, and times the rounds by those reports."""
 
 import math
+from collections.abc import Callable
+from dataclasses import replace
 from typing import override
 
 from gradientmail.core.exchange import node_ids
@@ -70,9 +72,17 @@ class MeasuredPacing(Pacing):
     """Asks a ``PeriodController`` about the rounds, and ``Succession`` about the aggregator."""
 
     def __init__(
-        self, context: Context, claim: RoundClaim, *, policy: TimingPolicy, is_billed: bool
+        self,
+        context: Context,
+        claim: RoundClaim,
+        *,
+        policy: TimingPolicy,
+        is_billed: bool,
+        least_round: Callable[[], float],
     ) -> None:
+        """``least_round`` returns the seconds that a round needs of the run's budget of requests."""
         super().__init__(context, claim)
+        self._least_round = least_round
         self._run = ConfiguredRun.of(context.run)
         latest = context.poller.commit_log.latest
         latest = TimedRound.of_optional(latest)
@@ -104,7 +114,7 @@ class MeasuredPacing(Pacing):
             accepted=_reports(collector),
             late=map(TimedSnapshot.of, context.poller.snapshots.take_late()),
             live=context.poller.roster.live,
-            own_capacity=own_capacity(context),
+            own_capacity=replace(own_capacity(context), quota=self._least_round()),
             durations=context.measurements.durations(),
             samples_left=(self._run.algorithm.total_samples or math.inf) - samples,
         )

@@ -118,6 +118,8 @@ class Capacity:
     """The time of the background work on tensors, per round."""
     samples: float = 1.0
     """The samples in one of the node's steps."""
+    quota: float = 0.0
+    """The time in which the run's budget allows a round's requests. The aggregator measures it."""
 
 
 class Limit(NamedTuple):
@@ -165,6 +167,8 @@ def limits(
         "arithmetic": room * traffic.fragments * own.arithmetic,
         "polls": traffic.polls * own.poll,
     }
+    if own.quota:
+        found["quota"] = traffic.fragments * own.quota
     return [Limit(seconds, cause, node) for cause, seconds in found.items()]
 
 
