@@ -11,7 +11,9 @@ from lazy_loader import attach_stub
 _import_name, __dir__, _names = attach_stub(__name__, __file__)
 # A star import must not replace a script's own ``mailbox`` or ``backend`` by a subpackage.
 _SUBPACKAGES = ("backend", "errors", "mailbox", "patterns", "training_files", "verification")
-__all__ = [name for name in _names if name not in _SUBPACKAGES]
+# Nor may it replace the builtin ``list``, or a script's ``status``.
+_COMMANDS = ("delete", "export", "fork", "list", "report", "status", "stop")
+__all__ = [name for name in _names if name not in (*_SUBPACKAGES, *_COMMANDS)]
 
 
 def __getattr__(name: str) -> object:

@@ -19,6 +19,15 @@ from .algorithm.diloco import (
     WeightedMean as WeightedMean,
 )
 from .backend.tree import Tree as Tree
+from .commands.functions import (
+    delete as delete,
+    export as export,
+    fork as fork,
+    list as list,
+    report as report,
+    status as status,
+    stop as stop,
+)
 from .errors import (
     GradientMailError as GradientMailError,
     LearnerReplaced as LearnerReplaced,

@@ -16,11 +16,16 @@
 Bad arguments raise ``ValueError`` or ``TypeError``. A full disk and the like raise ``OSError``.
 """
 
+import traceback
 from pathlib import Path
 
 
 class GradientMailError(Exception):
     """Base of all errors of this package."""
+
+    def _render_traceback_(self) -> list[str]:
+        """The lines that IPython shows. The message says what to do; ``%debug`` has the frames."""
+        return "".join(traceback.format_exception_only(self)).splitlines()
 
 
 class MailboxUnavailable(GradientMailError):

@@ -1,4 +1,4 @@
-"""Each command that a message advises works when it is pasted into a shell."""
+"""Each command that a message advises works when it is pasted into a shell, or into Python."""
 
 import ast
 import re
@@ -17,6 +17,7 @@ from gradientmail.commands.runs.problems import Problem
 from gradientmail.commands.verify import REMEDIES
 from gradientmail.events.advice import NEW_RUN, THIS_RUN, advised
 from gradientmail.events.reporting import shown_address
+from gradientmail.events.spelling import in_command
 from gradientmail.features.admission.refusals import Refusals
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.urls import cloud_address, s3_arguments, ssh_address
@@ -40,7 +41,14 @@ def refusal(**options):
     return str(raised.value)
 
 
-def test_every_advised_command_runs(cli):
+@pytest.fixture
+def _in_shell():
+    with in_command():
+        yield
+
+
+def messages_with_advice():
+    """Train a run to its end, and return messages about it."""
     weights = {"w": np.zeros(4, np.float32)}
     with session(weights=weights) as node:
         for _ in range(10):
@@ -52,11 +60,7 @@ def test_every_advised_command_runs(cli):
         refusal(total=16),
         refusal(total=4),
         str(Refusals(RUN, 10, is_finished=True).unread_data("x")),
-        cli(shlex.join(["status", RUN])).out,
-        cli("delete 'My Drive' --yes").err,
-        Problem("", command="verify").command_line(RUN),
         Problem("", command="stop", node=name).command_line(RUN),
-        REMEDIES["payloads"].replace("--round N", "--round 3"),
         str(gm.events.TakenOut(learner=name)),
         str(gm.events.StopIgnored(steps=1, is_over=True)),
         str(gm.events.RunResumed(mailbox=RUN, round=3, state="finished")),
@@ -67,7 +71,29 @@ def test_every_advised_command_runs(cli):
         if THIS_RUN in str(event)
     ]
     assert len(events) >= 5
-    for message in messages + events:
+    return messages + events
+
+
+def test_every_advised_call_runs():
+    for message in messages_with_advice():
+        calls = re.findall(r"gm\.\w+\(.*\)", message)
+        assert calls, message
+        for call in calls:
+            filled = call.replace(THIS_RUN, "RUN").replace(NEW_RUN, "'new'")
+            eval(filled, {"gm": gm, "RUN": RUN, "N": 16})
+            shutil.rmtree("new", ignore_errors=True)
+
+
+@pytest.mark.usefixtures("_in_shell")
+def test_every_advised_command_runs(cli):
+    messages = [
+        *messages_with_advice(),
+        cli(shlex.join(["status", RUN])).out,
+        cli("delete 'My Drive' --yes").err,
+        Problem("", command="verify").command_line(RUN),
+        REMEDIES["payloads"].replace("--round N", "--round 3"),
+    ]
+    for message in messages:
         commands = COMMAND.findall(message)
         assert commands, message
         for command in commands:
@@ -81,6 +107,7 @@ def test_every_advised_command_runs(cli):
     assert shlex.split(command) == ["gradientmail", "verify", RUN]
 
 
+@pytest.mark.usefixtures("_in_shell")
 def test_the_fork_that_continues_an_ended_run_runs(cli):
     with session() as node:
         node.end_run()
@@ -112,6 +139,7 @@ def test_no_message_spells_a_commands_arguments_itself():
         ("ssh://user@127.0.0.1:9/~/50%25%3F run?connections=2", ssh_address),
     ],
 )
+@pytest.mark.usefixtures("_in_shell")
 def test_an_advised_address_is_the_same_place_with_the_same_options(url, parse):
     store = gm.open_mailbox(url) if parse is not cloud_address else cloud_address(url)
     *_, address = shlex.split(advised("status", shown_address(store)))

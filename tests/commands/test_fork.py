@@ -151,7 +151,7 @@ def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
     with gm.Session(model(), "run", callbacks=[heard.append]) as session:
         session.load_state_dict(state)
     (warning,) = (event for event in heard if isinstance(event, gm.events.CheckpointOutdated))
-    assert "gradientmail fork <this run's address> <a new address> --round 40" in str(warning)
+    assert "gm.fork(<this run's address>, <a new address>, round=40)" in str(warning)
     assert cli("fork run new --round 40").status == cli("fork new newer").status == 0
     for address in ("new", "newer"):
         with gm.Session(own := model(), address, learner_id="a") as session:

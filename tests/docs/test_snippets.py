@@ -22,6 +22,7 @@ ELSEWHERE = {
     "data.md",
     "fine-tuning.md",
     "frameworks.md",
+    "notebooks.md",
     "own-mailbox.md",
     "rented-machines.md",
     "sweeps.md",

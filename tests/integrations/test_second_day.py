@@ -346,7 +346,7 @@ def test_another_job_is_refused_and_leaves_no_trace(train, difference, monkeypat
     if difference == "data":
         rows = [{"labels": -number} for number in range(EXAMPLES)]
         monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
-    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)new address.*gradientmail fork"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)new address.*gm.fork"):
         at_rate(
             0.02 if difference == "rate" else 0.01,
             train,

@@ -1,6 +1,9 @@
 """Each training of a script gets a run of its own, and a late node finds the current one."""
 
-from collections import Counter
+import asyncio
+import shutil
+from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,13 +24,13 @@ import gradientmail as gm
 from gradientmail.features.admission import admission
 from gradientmail.integrations.common import sweep
 from gradientmail.integrations.launch import trainings
+from gradientmail.node.records import Exchange
 
 
 def start_process(monkeypatch):
-    """Forget the trials that were counted, and the runs that were seen."""
-    monkeypatch.setattr(sweep, "_begun", Counter())
+    """Forget the trials that were taken, and the runs that were seen."""
+    monkeypatch.setattr(sweep, "_histories", defaultdict(sweep._History))
     monkeypatch.setattr(trainings, "_trials", [])
-    monkeypatch.setattr(sweep, "_unfinished", set())
     monkeypatch.setattr(admission, "_joined", set())
 
 
@@ -55,6 +58,93 @@ def test_a_restarted_node_passes_the_finished_trials_and_ends_the_sweep(train, m
     start_process(monkeypatch)
     with pytest.raises(gm.RunConfigMismatch, match="finished"):
         trials(train, [None])
+
+
+def runs():
+    return sorted(path.parent.name for path in Path(RUN).glob("*/manifest.json"))
+
+
+class Interrupted(Script):
+    def forward(self, labels):
+        if len(self.batches) == 5:
+            raise KeyboardInterrupt
+        return super().forward(labels)
+
+
+def for_epochs(train, epochs, script=Script, **options):
+    name = "max_epochs" if train is lightning else "num_train_epochs"
+    return train(script(sweep=True, **OPTIONS, **options), **{name: epochs})
+
+
+@in_both_trainers
+def test_an_interrupted_training_continues_its_trial_also_after_another(train, monkeypatch):
+    start_process(monkeypatch)
+    with pytest.raises((KeyboardInterrupt, SystemExit)):  # Lightning turns one into the other
+        for_epochs(train, 1, Interrupted)
+    for_epochs(train, 2)
+    continued = for_epochs(train, 1)
+    assert runs() == ["trial-0", "trial-1"]
+    assert 7 <= len(continued.rates) <= 9
+
+
+@in_both_trainers
+def test_a_new_process_finds_a_trial_by_its_job_and_adds_one_for_a_new_job(train, monkeypatch):
+    start_process(monkeypatch)
+    for_epochs(train, 1)
+    second = for_epochs(train, 2)
+    start_process(monkeypatch)
+    assert len(for_epochs(train, 3).rates) == 36
+    assert for_epochs(train, 2, restart=True).weight.tolist() == second.weight.tolist()
+    assert runs() == ["trial-0", "trial-1", "trial-2"]
+
+
+def test_trials_that_differ_only_in_a_seed_or_in_their_data_are_told_apart(monkeypatch):
+    def train(seed, examples):
+        monkeypatch.setattr("tests.integrations.test_plain_script.EXAMPLES", examples)
+        script = Script(sweep=True, restart=True, **OPTIONS)
+        transformers(script, num_train_epochs=1, seed=seed)
+        (taken,) = sweep._histories[str(Path(RUN).absolute())].of_cell
+        start_process(monkeypatch)
+        return taken
+
+    start_process(monkeypatch)
+    for seed in (1, 2):
+        transformers(Script(sweep=True, **OPTIONS), num_train_epochs=1, seed=seed)
+    start_process(monkeypatch)
+    assert [train(2, 24), train(1, 24), train(1, 12)] == [1, 0, 2]
+
+
+def test_a_deleted_sweep_begins_again_at_its_first_trial(monkeypatch):
+    start_process(monkeypatch)
+    for_epochs(transformers, 1)
+    gm.delete(f"{RUN}/trial-0")
+    for_epochs(transformers, 1)
+    assert runs() == ["trial-0"]
+
+
+@pytest.mark.parametrize("seed", [42, 7])
+def test_passing_finished_trials_reads_each_a_few_times(monkeypatch, seed):
+    """With another seed, no trial matches exactly."""
+    start_process(monkeypatch)
+    for_epochs(transformers, 1)
+    for number in range(1, 40):
+        shutil.copytree(f"{RUN}/trial-0", f"{RUN}/trial-{number}")
+    stored = asyncio.run(sweep._read_trial(Exchange(gm.open_mailbox(RUN)), 0)).job
+    job = replace(stored, settings=stored.settings | {"other.trainer.seed": str(seed)})
+    start_process(monkeypatch)
+    reads = []
+    get = gm.FilesystemMailbox.get
+    monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda *key: reads.append(1) or get(*key))
+    counts = []
+    for number in range(40):
+        trials = sweep.Sweep(RUN)
+        trial = trials.trial_for(job, {})
+        with trials.joining(trial):
+            assert trial.number == number
+        counts.append(len(reads))
+    print(counts)
+    assert counts[-1] - counts[-2] == counts[2] - counts[1]
+    assert counts[-1] < 40 * (counts[2] - counts[1] + 4)
 
 
 @test_run.each_trainer

@@ -13,7 +13,7 @@ def adopting(mailbox, request):
     monkeypatch = request.getfixturevalue("monkeypatch")
     tmp_path_factory = request.getfixturevalue("tmp_path_factory")
 
-    async def adopt_this_process(_command, callback_arguments):
+    async def adopt_this_process(_command, callback_arguments, **_):
         folder = LaunchFolder(tmp_path_factory.mktemp("launch"))
         folder.write_arguments(callback_arguments)
         monkeypatch.setenv(VARIABLE, str(folder.path))

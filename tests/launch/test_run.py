@@ -18,6 +18,7 @@ from tests.forked import PATIENCE
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.integrations.launch import supervisor
 
 RUN = [sys.executable, "-m", "gradientmail", "run", "mailbox", "--"]
 LAUNCHER = "import subprocess, sys; subprocess.run([sys.executable, '-uc', sys.argv[1]])"
@@ -117,8 +118,43 @@ def test_steps_without_a_trainer_are_told_while_the_command_runs(has_trainer):
         assert node.returncode == (0 if has_trainer else 1)
 
 
+STEPPING = """if True:
+    import pathlib, signal, time, torch
+    {}
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+    for _ in range({}):
+        optimizer.step()
+        time.sleep(0.01)
+    pathlib.Path("trained").touch()
+"""
+
+
+@pytest.mark.parametrize("setup", ["", "signal.signal(signal.SIGTERM, signal.SIG_IGN)"])
+@pytest.mark.one_case
+def test_a_command_that_goes_on_training_alone_is_ended(setup, monkeypatch, capfd):
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.ALONE_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.KILL_SECONDS", 0.5)
+    assert run_python(LAUNCHER, STEPPING.format(setup, 6000)) == 1
+    assert not Path("trained").exists()
+    error = capfd.readouterr().err.splitlines()[-1]
+    assert "was ended" in error
+    assert "gradientmail.Session" in error
+    assert "--allow-alone" in error
+
+
+@pytest.mark.parametrize(
+    ("setup", "flags"), [("", ["--allow-alone"]), ("from gradientmail import Session", [])]
+)
+@pytest.mark.one_case
+def test_a_command_that_may_still_join_is_not_ended(setup, flags, monkeypatch):
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.ALONE_SECONDS", 0.1)
+    run_python(STEPPING.format(setup, 100), flags=flags)
+    assert Path("trained").exists()
+
+
 def test_a_command_whose_steps_cannot_be_seen_is_told_once_after_a_while(monkeypatch, capfd):
-    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.LOADING_SECONDS", 0.0)
+    assert supervisor.LOADING_SECONDS < 60
+    monkeypatch.setattr(supervisor, "LOADING_SECONDS", 0.0)
     run_python("import time; time.sleep(0.4)")
     assert capfd.readouterr().err.count("no trainer has joined the run yet") == 1
 

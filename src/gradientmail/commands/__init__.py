@@ -3,6 +3,7 @@
 A subcommand is one module in ``COMMANDS`` with two functions. ``add_to(subcommands)`` adds its
 parser and returns it. ``async run(arguments)`` does the work and returns the exit status. The
 folders ``runs``, ``models``, ``stores`` and ``devices`` hold the larger parts, and print nothing.
+``functions`` has the commands that are also functions of the package.
 
 ``ValueError`` and ``TypeError`` mean a wrong command line; ``GradientMailError`` and ``OSError``
 mean a fault of the store or the run. Each is printed as one line, without a traceback.
@@ -31,6 +32,7 @@ from gradientmail.commands import (
 )
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
+from gradientmail.events.spelling import in_command
 from gradientmail.utils.lanes import Lanes
 from gradientmail.utils.systems import require_posix
 
@@ -81,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
 def _run(arguments: argparse.Namespace) -> int:
     """Like ``asyncio.run``, but Ctrl-C ends the process even while a call hangs in a mount."""
     require_posix()
-    with asyncio.Runner() as runner:
+    with in_command(), asyncio.Runner() as runner:
         loop = runner.get_loop()
         loop.set_default_executor(Lanes(16, "gradientmail-command"))  # daemon threads
 

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import sys
 import time
+from collections.abc import Callable
 
 from gradientmail.commands.base import (
     FAULTY,
@@ -50,27 +51,36 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Delete the run, if it has no nodes and the user agrees."""
-    url = arguments.url
+    if not await delete_run(arguments.url, tell=_tell_of_wait, asks=not arguments.yes):
+        print("nothing was deleted")
+        return FAULTY
+    print(f"{arguments.url}: the run is deleted")
+    return FINE
+
+
+async def delete_run(url: str, *, tell: Callable[[str], None], asks: bool = False) -> bool:
+    """Delete the run, or raise if it has nodes. ``tell`` hears of a wait for their heartbeats.
+
+    If it ``asks`` on the terminal, it returns whether the user has agreed.
+    """
     exchange = await open_exchange(url)
     if not await holds_run(exchange):
         raise GradientMailError(
             f"there is no run in {url}. To see the runs in its subfolders: {advised('list', url)}"
         )
-    if not (arguments.yes or (sys.stdin is not None and sys.stdin.isatty())):
+    if asks and not (sys.stdin is not None and sys.stdin.isatty()):
         raise ValueError(
             "cannot ask for confirmation without a terminal: pass --yes to delete the run"
         )
     liveness = Liveness(exchange)
-    _refuse(await liveness.watch(_tell_of_wait), url)
-    if not (arguments.yes or await _confirm(exchange, url)):
-        print("nothing was deleted")
-        return FAULTY
+    _refuse(await liveness.watch(tell), url)
+    if asks and not await _confirm(exchange, url):
+        return False
     _refuse(await liveness.newly_alive(), url)  # one may have joined while the question was open
     with progress_line():
         await remove_run(exchange.mailbox, _show_progress)
     await remove_folders(exchange.mailbox, url)
-    print(f"{url}: the run is deleted")
-    return FINE
+    return True
 
 
 def _tell_of_wait(line: str) -> None:

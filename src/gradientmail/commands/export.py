@@ -4,7 +4,7 @@ import argparse
 import asyncio
 import shutil
 import tempfile
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,9 +26,9 @@ from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.fingerprints import differs
 from gradientmail.commands.models.like import (
-    ADAPTER_FOLDER,
     Like,
     WeightFile,
+    adapter_advice,
     has_lora,
     other_files,
     read_like,
@@ -38,9 +38,12 @@ from gradientmail.commands.models.saved_names import SavedNames
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.errors import ProtocolError
+from gradientmail.events.advice import option
 from gradientmail.events.base import counted, shown_names
 from gradientmail.features.model_state import model_files
 from gradientmail.features.model_state.stored_state import StoredState
+from gradientmail.node.records import Exchange
+from gradientmail.node.run import Run
 from gradientmail.upgrade.statistics import missing_statistics
 from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
 
@@ -78,25 +81,62 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 
 async def run(arguments: argparse.Namespace) -> int:
-    """Write the files. None appears before all are complete."""
-    with tempfile.TemporaryDirectory(prefix="gradientmail-export-") as name:
-        await _export(arguments, Path(name))
+    """Write the files."""
+    await export_model(
+        arguments.url,
+        arguments.out,
+        best=arguments.best,
+        number=arguments.round,
+        like=arguments.like,
+        tell=print,
+    )
     return FINE
 
 
-async def _export(arguments: argparse.Namespace, kept: Path) -> None:
-    """Export. The model's files that the run has kept are unpacked into the folder ``kept``."""
-    exchange = await open_exchange(arguments.url)
-    found = await find_run(exchange, arguments.url)
-    best = await read_best(exchange, found) if arguments.best else None
-    commits = CommittedModel(exchange, found, best.round if best else arguments.round)
+async def export_model(
+    url: str,
+    out: Path,
+    *,
+    best: bool,
+    number: int | None,
+    like: Path | None,
+    tell: Callable[[str], None],
+) -> None:
+    """Write the ``best`` model, that of round ``number``, or else the newest.
+
+    No file appears before all are complete. ``tell`` gets lines about the result.
+    """
+    exchange = await open_exchange(url)
+    found = await find_run(exchange, url)
+    chosen = await read_best(exchange, found) if best else None
+    commits = CommittedModel(exchange, found, chosen.round if chosen else number)
     await commits.find()
+    with tempfile.TemporaryDirectory(prefix="gradientmail-export-") as kept:
+        lines = await _export(exchange, found, commits, out, given=like, kept=Path(kept))
+    if chosen:
+        tell(f"the best state is {in_words(chosen)}")
+    for line in lines:
+        tell(line)
+
+
+async def _export(
+    exchange: Exchange,
+    found: Run,
+    commits: CommittedModel,
+    out: Path,
+    *,
+    given: Path | None,
+    kept: Path,
+) -> list[str]:
+    """Export like the ``given`` folder, if any, and return lines about the result.
+
+    The model's files that the run has kept are unpacked into the folder ``kept``.
+    """
     state = await commits.state()
     contents = Contents.of(found.manifest, state)
-    out = arguments.out
     is_one_file = out.suffix == ".safetensors"
     folder = out.parent if is_one_file else out
-    source = arguments.like
+    source = given
     if source is not None:
         with suppress(ProtocolError):  # most models need none of the run's files
             model_files.unpack(await model_files.read(exchange.mailbox), kept)
@@ -109,7 +149,7 @@ async def _export(arguments: argparse.Namespace, kept: Path) -> None:
         like = _without_like(contents, out, folder)
     target.check_target(out, folder, source)
     if is_one_file and len(like.weights) > 1:
-        raise ValueError(f"{arguments.like} has several files of weights: export into a folder")
+        raise ValueError(f"{given} has several files of weights: export into a folder")
     changes = None if is_one_file else target.changes_to(folder, like)
 
     with cancelled_by_signals(), _staging(out, folder) as staging:
@@ -135,16 +175,16 @@ async def _export(arguments: argparse.Namespace, kept: Path) -> None:
         warn(f"{folder} keeps its own {shown_names([str(name) for name in changes.kept], 30)}")
     for warning in (*like.warnings, *sorted(commits.warnings)):
         warn(warning)
-    if best:
-        print(f"the best state is {in_words(best)}")
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
     count = sum(len(file.copied) for file in like.weights)
-    copied = f", {count} of them from {arguments.like}" if count and arguments.like else ""
-    print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
+    copied = f", {count} of them from {given}" if count and given else ""
+    lines = [f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}"]
     configurations = "config.json", ADAPTER_CONFIG, *MODULE_LISTS
     has_config = any((out / name).exists() for name in configurations)
     if not is_one_file and not has_config and not has_lora(tensor.name for tensor in tensors):
-        print("from_pretrained also needs a config.json: pass a folder that has one as --like")
+        advice = f"pass a folder that has one as {option('like')}"
+        lines.append(f"from_pretrained also needs a config.json: {advice}")
+    return lines
 
 
 def _with_the_runs_files(kept: Path, contents: Contents, out: Path) -> Like:
@@ -157,8 +197,8 @@ def _with_the_runs_files(kept: Path, contents: Contents, out: Path) -> Like:
 def _like_the_runs_files(folder: Path, contents: Contents) -> Like:
     """Match the files that the run has kept. Raises ``ValueError`` unless they make a model."""
     advice = (
-        "Pass as --like a checkpoint, or the folder of the starting model. For the run's tensors "
-        "alone, export to a file NAME.safetensors"
+        f"Pass as {option('like')} a checkpoint, or the folder of the starting model. For the "
+        "run's tensors alone, export to a file NAME.safetensors"
     )
     try:
         like = read_like(folder, contents, SavedNames())
@@ -177,10 +217,12 @@ def _without_like(contents: Contents, out: Path, folder: Path) -> Like:
     held = {spec.name for spec in contents.schema}
     warnings = list(map(str, missing_statistics(contents.untrained, held)))
     if has_lora(spec.name for spec in contents.schema):
-        warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
+        warnings.append(f"the export is a bare adapter, which PEFT cannot load. {adapter_advice()}")
     elif frozen := shown_names(untrained_of(contents)):
         lack = f"the export lacks the untrained {frozen}"
-        warnings.append(f"{lack}. If loading does not rebuild them, copy them with --like")
+        warnings.append(
+            f"{lack}. If loading does not rebuild them, copy them with {option('like')}"
+        )
     names = {spec.name: spec.name for spec in contents.schema}
     return Like([WeightFile(Path(), "model", names)], warnings=warnings)
 
@@ -264,7 +306,7 @@ async def _write(
                     differing.append(tensor.name)
     if differing:
         warn(
-            f"the untrained {shown_names(sorted(differing))} of --like had different values when "
-            "the run was created. Pass the run's starting "
-            "model, including its randomly initialized parts"
+            f"the untrained {shown_names(sorted(differing))} of {option('like')} had different "
+            "values when the run was created. Pass the run's starting model, including its "
+            "randomly initialized parts"
         )

@@ -47,30 +47,33 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Print a line for each run."""
-    url = arguments.url
-    store = await asyncio.to_thread(
-        open_to_browse, url, at_once=AT_ONCE, customer_key=customer_key()
-    )
-    now = time.time()
-    with progress_line():
-        found = await find_runs(store, now, _show_progress)
-    for folder, error in sorted(found.refused.items()):
-        warn(f"skipping {url_below(url, folder)}: {error}")
-    folders = sorted(found.runs, key=_with_numbers_in_order)
-    if arguments.sort:
-        folders.sort(key=lambda folder: trials.rank(found.runs[folder].best))
-    runs = {url_below(url, folder): found.runs[folder] for folder in folders}
+    runs = await list_runs(arguments.url, sort=arguments.sort)
     if arguments.json:
         print(json.dumps([{"url": place, **asdict(summary)} for place, summary in runs.items()]))
     elif runs:
-        print(*table(_rows(runs, now)), sep="\n")
+        print(*table_of(runs, time.time()), sep="\n")
     else:
-        print(f"there is no run below {url}")
+        print(f"there is no run below {arguments.url}")
     return FINE
 
 
-def _rows(runs: dict[str, Summary], now: float) -> list[tuple[str, ...]]:
-    """The table, with its headings. It has a column for metrics or settings only if a run has."""
+async def list_runs(url: str, *, sort: bool) -> dict[str, Summary]:
+    """Return the runs by their addresses: in their order, or with ``sort`` the best first."""
+    store = await asyncio.to_thread(
+        open_to_browse, url, at_once=AT_ONCE, customer_key=customer_key()
+    )
+    with progress_line():
+        found = await find_runs(store, time.time(), _show_progress)
+    for folder, error in sorted(found.refused.items()):
+        warn(f"skipping {url_below(url, folder)}: {error}")
+    folders = sorted(found.runs, key=_with_numbers_in_order)
+    if sort:
+        folders.sort(key=lambda folder: trials.rank(found.runs[folder].best))
+    return {url_below(url, folder): found.runs[folder] for folder in folders}
+
+
+def table_of(runs: dict[str, Summary], now: float) -> list[str]:
+    """The lines of the table. It has a column for metrics or settings only if a run has."""
     differing = trials.differing({place: summary.settings for place, summary in runs.items()})
     optional = {
         "best": {place: str(summary.best or "") for place, summary in runs.items()},
@@ -81,7 +84,7 @@ def _rows(runs: dict[str, Summary], now: float) -> list[tuple[str, ...]]:
         (place, *cells_of(summary, now), *(cells[place] or "-" for cells in columns.values()))
         for place, summary in runs.items()
     )
-    return [("run", *HEADINGS, *columns), *rows]
+    return table([("run", *HEADINGS, *columns), *rows])
 
 
 def _with_numbers_in_order(name: str) -> str:

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from gradientmail.commands.base import (
@@ -17,9 +18,9 @@ from gradientmail.commands.base import (
     warn,
 )
 from gradientmail.commands.runs.charts import as_html, comparison_data, run_data
-from gradientmail.commands.runs.comparison import compare
+from gradientmail.commands.runs.comparison import Comparison, compare
 from gradientmail.commands.runs.history import MOST_RECORDS, History, read_history
-from gradientmail.events.advice import advised
+from gradientmail.events.advice import advised, option
 from gradientmail.events.base import counted
 
 
@@ -61,12 +62,21 @@ async def run(arguments: argparse.Namespace) -> int:
     output = arguments.output
     if output.is_dir() or not output.parent.is_dir():
         raise ValueError(f"--output {output} must be a file in a folder that exists")
-    if arguments.metric and not arguments.others:
-        raise ValueError("--metric compares runs: pass two or more")
-    histories = [await _read(url) for url in (arguments.url, *arguments.others)]
-    if arguments.others:
-        comparison = compare(histories, arguments.metric)
+    page, comparison = await page_of([arguments.url, *arguments.others], arguments.metric)
+    if comparison is not None:
         print(f"{comparison.about}:", *table(comparison.table), sep="\n", file=sys.stderr)
+    await asyncio.to_thread(output.write_text, page, "utf-8")  # a pipe waits for a reader
+    print(f"{output}: open it in a browser", file=sys.stderr)  # the page may be on stdout
+    return FINE
+
+
+async def page_of(urls: Sequence[str], metric: str | None) -> tuple[str, Comparison | None]:
+    """Return the page for these runs and, if there are several, their comparison by ``metric``."""
+    if metric and len(urls) == 1:
+        raise ValueError(f"{option('metric')} compares runs: pass two or more")
+    histories = [await _read(url) for url in urls]
+    comparison = compare(histories, metric) if len(urls) > 1 else None
+    if comparison is not None:
         data = comparison_data(histories, comparison)
     else:
         data = run_data(histories[0])
@@ -79,9 +89,7 @@ async def run(arguments: argparse.Namespace) -> int:
             notes.append(damage)
             warn(damage)
     data["notes"] = notes
-    await asyncio.to_thread(output.write_text, as_html(data), "utf-8")  # a pipe waits for a reader
-    print(f"{output}: open it in a browser", file=sys.stderr)  # the page may be on stdout
-    return FINE
+    return as_html(data), comparison
 
 
 async def _read(url: str) -> History:

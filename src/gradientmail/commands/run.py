@@ -173,6 +173,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="time limit for leaving the run after SIGTERM (default: 25 s after the checkpoint is "
         "saved)",
     )
+    parser.add_argument(
+        "--allow-alone",
+        action="store_true",
+        help="do not end a command that takes optimizer steps for 30 s without having imported a "
+        "trainer",
+    )
     output = parser.add_mutually_exclusive_group()
     output.add_argument(
         "-v",
@@ -213,7 +219,7 @@ async def run(arguments: argparse.Namespace) -> int:
     is_late = await _check_mailbox(arguments.url, algorithm, is_sweep=arguments.sweep)
     restart = arguments.restart or (LATE if is_late else False)
     launch = {"level": _level(arguments), "restart": restart}
-    return await supervise(command, callback_arguments | launch)
+    return await supervise(command, callback_arguments | launch, allow_alone=arguments.allow_alone)
 
 
 def _checked_command(words: list[str]) -> list[str]:

@@ -114,8 +114,8 @@ class QuotaFound(Event):
     def __str__(self) -> str:
         override = as_user_writes("max_requests_per_minute=N")
         return (
-            f"the store allows {self.requests:,} requests in {shown_seconds(self.seconds)}, and the "
-            f"nodes will share them; {override} sets another limit"
+            f"the store allows {self.requests:,} requests in {shown_seconds(self.seconds)}, and "
+            f"the nodes will share them; {override} sets another limit"
         )
 
 

@@ -1,7 +1,8 @@
 """Spells options in messages as Python arguments, or as flags under ``gradientmail run``."""
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Generator
+from contextlib import contextmanager
 
 FLAGS = {
     'deal="name"': "--deal NAME",
@@ -22,6 +23,23 @@ FLAGS = {
 
 
 _in_use: dict[str, str] = {}
+_commands: list[None] = []
+"""An entry for each command that runs in this process."""
+
+
+@contextmanager
+def in_command() -> Generator[None]:
+    """During this block, the user is at a shell, having typed a ``gradientmail`` command."""
+    _commands.append(None)
+    try:
+        yield
+    finally:
+        _commands.pop()
+
+
+def is_in_shell() -> bool:
+    """Whether this process is a ``gradientmail`` command, or has its options from one."""
+    return bool(_commands or _in_use)
 
 
 def use_flags() -> None:

@@ -7,6 +7,7 @@ steps to the session.
 import copy
 import inspect
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -78,11 +79,6 @@ class _Training(TrainingCallback):
         sweep: Sweep | None = None,
         **options: Any,
     ) -> None:
-        if sweep is not None:
-            trial = sweep.next_trial()
-            sweep.begin(trial)
-            mailbox = sweep.mailbox_at(trial.address)
-            options["restart"] = options.get("restart") or trial.restart
         self._given = given
         self._args = args = given["args"]
         self._deal = deal
@@ -103,13 +99,18 @@ class _Training(TrainingCallback):
             steps=args.iters // args.grad_accumulation_steps,
             step_samples=args.batch_size * args.grad_accumulation_steps,
         )
-        self.session = PlannedSession(
-            given["model"],
-            mailbox,
-            with_total(options, total_samples),
-            self._plan,
-            statement=statement_of(self._job(), self._plan, self._fingerprint),
-        )
+        statement = statement_of(self._job(), self._plan, self._fingerprint)
+        joining = nullcontext()
+        if sweep is not None:
+            trial = sweep.trial_for(statement.describe(1, True), options)
+            mailbox = sweep.mailbox_at(trial.address)
+            options["restart"] = options.get("restart") or trial.restart
+            joining = sweep.joining(trial)
+        with joining:
+            options = with_total(options, total_samples)
+            self.session = PlannedSession(
+                given["model"], mailbox, options, self._plan, statement=statement
+            )
         for part in self._optimizers:
             _scale_rate(part)
         self._follow_run()

@@ -45,6 +45,7 @@ from gradientmail.features.options.fine_tuning import is_fine_tuning
 from gradientmail.features.options.rules import rules_of
 from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.outages.watch import OutageWatch
+from gradientmail.features.pausing.gate import Gate
 from gradientmail.features.rate_limit.budget import RequestBudget
 from gradientmail.features.rate_limit.paced_mailbox import PacedMailbox
 from gradientmail.features.scratch.budget import Budget
@@ -138,6 +139,7 @@ class Joiner(core.Joiner):
             find_quota=self._description.find_quota,
         )
         self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
+        self.gate = Gate(self._paced)
         super().__init__(store, settings, backend, shared_state, executors, emit)
         self._settings: Settings = settings
         self._shared_state: SharedState = shared_state
@@ -174,7 +176,7 @@ class Joiner(core.Joiner):
 
     @override
     def _wrapped(self, store: Mailbox) -> Mailbox:
-        return self._paced
+        return self.gate
 
     # 1. Find the run, or create it
 

@@ -27,6 +27,7 @@ from gradientmail.features.options.auto import OptimizerKind
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.session import exit_status
+from gradientmail.session.cell_watch import CellWatch
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.checks import check_plan
 from gradientmail.session.job.job_worker import JoinResult, check_statement
@@ -40,6 +41,7 @@ from gradientmail.session.ranks.process_group import connect, has_ranks
 from gradientmail.session.run_rates import RunRates
 from gradientmail.session.worker import SessionArguments, Worker
 from gradientmail.utils import child_processes, open_sessions, stop_signals
+from gradientmail.utils.cells import is_in_cell
 from gradientmail.utils.loop_thread import is_background_thread
 from gradientmail.utils.open_sessions import OpenSession
 
@@ -102,6 +104,7 @@ class Lifecycle:
         self._join_result: JoinResult | None = None
         self._entry: OpenSession | None = None
         self._exit_hook: ExitHook | None = None
+        self._cells: CellWatch | None = None
         self._failure: TrainingIncomplete | None = None
         """The error of a failed job, until it is raised. The script may first save its model."""
 
@@ -110,7 +113,13 @@ class Lifecycle:
         """The node's worker. Raises ``SessionClosed`` if the session has ended without joining."""
         if self._worker is None:
             raise SessionClosed(CLOSED)
+        self._resume()
         return self._worker
+
+    def _resume(self) -> None:
+        """Any use of the session ends a pause, since it may wait for the store."""
+        if self._cells is not None:
+            self._cells.resume()
 
     @property
     def join_result(self) -> JoinResult:
@@ -143,6 +152,7 @@ class Lifecycle:
         """Raise ``SessionClosed`` if the session has ended."""
         if self.state in REFUSALS:
             raise SessionClosed(REFUSALS[self.state])
+        self._resume()
 
     def enter_block(self) -> None:
         """Note the start of a ``with`` block."""
@@ -171,6 +181,7 @@ class Lifecycle:
             raise SessionClosed(CLOSED)
         try:
             exit_status.exit_before_other_run(partial(run_id_in, arguments.mailbox))
+            open_sessions.end_interrupted()
             subscribe(self, arguments.callbacks)
             worker = _worker_for(_with_driver(arguments, driver), self._group or driver.group)
             self._group = None
@@ -211,17 +222,25 @@ class Lifecycle:
             give_way=lambda: self.end(
                 SessionClosed(REFUSALS[SessionState.REPLACED]), SessionState.REPLACED
             ),
+            end_if_interrupted=self._end_if_interrupted,
             check_lease=worker.check_lease,
             disown=lambda: self._refuse_from_now(SessionState.FORKED),
         )
         self._exit_hook = ExitHook(self._end_at_exit)
         open_sessions.opened(self._entry)
+        if type(worker) is MainWorker and is_in_cell():  # ranks could not pause together
+            self._cells = CellWatch(worker)
+            self.step = lambda samples: worker.step(samples)  # noqa: PLW0108 - reading it resumes
         # Only the main rank fails: a launcher kills the others as soon as one has, even in a save.
         if isinstance(worker, MainWorker) and self.algorithm.total_samples is not None:
             self._run_id = worker.syncer.exchange.run_id
             exit_status.forget(self._run_id)
 
     # Leaving
+
+    def _end_if_interrupted(self) -> None:
+        if self._cells is not None and self._cells.is_interrupted:
+            self.end(KeyboardInterrupt())
 
     def leave(self, state: SessionState, reason: StopReason, cause: Cause | None = None) -> None:
         """Finish the node's rounds, and leave the run. A failed job raises in ``raise_failure``."""
@@ -262,6 +281,9 @@ class Lifecycle:
         self._refuse_from_now(state)
         was_open = self._entry is not None
         open_sessions.closed(self._entry)
+        if self._cells is not None:
+            self._cells.stop()
+            self._cells = None
         unsubscribe(self)
         child_processes.release(self)
         if error is not None and not isinstance(error, SystemExit | GeneratorExit):

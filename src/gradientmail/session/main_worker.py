@@ -84,6 +84,8 @@ BLOCKED_SECONDS = 0.3
 """A background thread that is this late is considered blocked, and is abandoned."""
 SETTLE_DATA_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to record which data was trained on."""
+PAUSE_SECONDS = 5.0
+"""Seconds that a node waits for the store to delete its lease when it pauses."""
 EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation or an early stop."""
 
@@ -111,6 +113,7 @@ class MainWorker(Worker):
         self._has_joined = False
         self._has_resumed = False
         self._has_saved = False
+        self._is_paused = False
         self._marks: list[Future[None]] = []
         self._while_alive = ExitStack()
         self._failure: TrainingIncomplete | None = None
@@ -254,6 +257,7 @@ class MainWorker(Worker):
             store, for_store(settings, store), backend, shared_state, executors, self._news
         )
         self._connection = joiner.connection
+        self._gate = joiner.gate
         self._while_alive.enter_context(marked_alive(joiner.connection.token))
         self._pool = backend.pool()
         self._is_running = True
@@ -298,6 +302,7 @@ class MainWorker(Worker):
     @property
     def step(self) -> Callable[[int], None]:
         """The function that counts an optimizer step's samples, and syncs what is due."""
+        self.resume()
         return self._watching(self.learner.step)
 
     @property
@@ -388,6 +393,21 @@ class MainWorker(Worker):
     def check_lease(self) -> None:
         """Schedule a check that no other session has taken over this learner id."""
         self.thread.notify(self._connection.renewer.check)
+
+    def pause(self) -> None:
+        """Step out of the run until ``resume``: make no requests, and hold no lease."""
+        if self._is_running and not self._is_paused:
+            self._is_paused = True
+            pausing = self._gate.pause(self._learner_id, self._connection.token)
+            with suppress(Exception):  # at worst, the lease runs out
+                self.thread.call(pausing, PAUSE_SECONDS)
+
+    def resume(self) -> None:
+        """Return to the run, if the node is paused."""
+        if self._is_paused and self._is_running:
+            self._is_paused = False
+            self.thread.notify(self._gate.open)
+            self.check_lease()
 
     # Leaving
 
@@ -607,7 +627,7 @@ class MainWorker(Worker):
         rates = self._rates
         self._rates = None
         try:
-            if rates is not None:
+            if rates is not None and not self._is_paused:
                 rates.note_end()
                 wait(self._marks, BLOCKED_SECONDS)
             max_wait = self._node.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
@@ -666,7 +686,9 @@ class MainWorker(Worker):
     def _sign_off(self, cause: Cause, max_wait: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
             # If joining has failed, the session raises that error, and reports no other.
-            if self._has_joined:
+            if self._is_paused:  # it has no lease, and its run may be gone
+                leaving = self._connection.abandon()
+            elif self._has_joined:
                 leaving = self._departure_writer.leave(cause, max_wait=max_wait, finish=finish)
             else:
                 leaving = self._connection.leave(max_wait=max_wait, finish=finish)

@@ -64,6 +64,8 @@ class OpenSession:
     """Whether ``Session.stopping`` is true, or the session is closed."""
     give_way: Callable[[], None]
     """Closes the session at once, because another one takes over the model."""
+    end_if_interrupted: Callable[[], None]
+    """Closes the session at once, if a notebook's cell has broken off its training."""
     check_lease: Callable[[], None]
     """Has the session check at once whether another one has replaced it."""
     disown: Callable[[], None]
@@ -122,6 +124,13 @@ def give_way_to(identity: frozenset[int]) -> None:
     """Close the sessions that train this model."""
     for other in sessions_with(identity):
         other.give_way()
+
+
+def end_interrupted(address: object = None) -> None:
+    """Close the sessions whose training a cell has broken off: all, or those of one ``address``."""
+    for session in all_open():
+        if address is None or _comparable(session.address) == _comparable(address):
+            session.end_if_interrupted()
 
 
 def opened(session: OpenSession) -> None:

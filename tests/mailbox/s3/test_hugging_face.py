@@ -1,6 +1,7 @@
 """``hf://buckets/…`` against a stand-in that follows the gateway's documentation."""
 
 import pickle
+import re
 import shlex
 from pathlib import Path
 
@@ -26,9 +27,9 @@ def gateway(monkeypatch, tmp_path, _credentials):
         yield running
 
 
-def train(address, steps=3):
+def train(address, steps=3, total_samples=None):
     model = {"weight": np.zeros(4, np.float32)}
-    options = gm.DiLoCo(sync_every=1, fragments=1, overlap_steps=0)
+    options = gm.DiLoCo(sync_every=1, fragments=1, overlap_steps=0, total_samples=total_samples)
     with gm.Session(model, address, algorithm=options, callbacks=[], billed=False) as session:
         for _ in range(steps):
             model["weight"] += 1
@@ -76,6 +77,23 @@ def test_every_command_takes_the_address(gateway, capsys):
     _, *rows = capsys.readouterr().out.splitlines()
     assert [row.split()[0] for row in rows] == [f"{bucket}/fork"]
     assert gateway.refused == 0
+
+
+@pytest.mark.parametrize("is_preset", [True, False])
+def test_the_advice_at_a_finished_run_reaches_the_store(gateway, is_preset):
+    """The gateway refuses the checksums that an address without its options would send."""
+    address = f"{gateway.bucket()}/run"
+    if not is_preset:
+        endpoint = f"{gateway.environment['GRADIENTMAIL_HF_ENDPOINT']}/{hugging_face.USER}"
+        options = f"endpoint={endpoint}&region=us-east-1&checksums=when_required"
+        address = f"s3://{address.split('/')[-2]}/run?{options}"
+    train(address, total_samples=3)
+    with pytest.raises(gm.RunConfigMismatch) as refusal:
+        train(address, total_samples=3)
+    new = address.replace("/run?", "/new?") if "?" in address else f"{address}-new"
+    export, fork, _ = re.findall(r"gm\.\w+\(.*\)", str(refusal.value))
+    assert eval(export).exists()
+    assert eval(fork.replace("<a new address>", repr(new))) == new
 
 
 def test_a_payload_is_sent_in_the_parts_that_the_gateway_asks_for(gateway, part_bytes, monkeypatch):

@@ -11,6 +11,7 @@ from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.commit_reader import CommitReader, Missing
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.events.advice import option
 from gradientmail.features.metrics.best import best_of
 from gradientmail.features.model_state.stored_state import StoredState, state_at
 from gradientmail.features.model_state.transfers import download_state
@@ -123,7 +124,8 @@ class CommittedModel:
             except Missing as error:
                 missing = str(error)
             except PayloadCorrupt as error:
-                earlier = f". --round {number - 1} reads the model before it" if number > 0 else ""
+                before = option("round", number - 1)
+                earlier = f". {before} reads the model before it" if number > 0 else ""
                 raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
             await self._commit_log.catch_up()
             newer = self._commit_log.newest(fragment.index)

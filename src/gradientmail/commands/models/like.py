@@ -17,6 +17,7 @@ from gradientmail.commands.models.parts import (
 from gradientmail.commands.models.saved_names import SavedNames
 from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, untrained_of
 from gradientmail.core.exchange import layout
+from gradientmail.events.advice import option
 from gradientmail.events.base import shown_names
 from gradientmail.utils.safetensors_file import SavedTensor
 
@@ -38,10 +39,6 @@ ADAPTER_ALIASES = {
 }
 """PEFT saves DoRA's magnitudes and the prompts of prompt tuning under other names."""
 SAVE_IT = f"Build the run's model, save it with save_pretrained, and pass that folder. {WAY_OUT}"
-ADAPTER_FOLDER = (
-    f"Pass as --like the adapter's own folder, with its {ADAPTER_CONFIG}: a trainer's checkpoint, "
-    "or what the PEFT model's save_pretrained writes, even before training"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +98,15 @@ def read_like(folder: Path, contents: Contents, saved_names: SavedNames) -> Like
     return Like(weights, files, warnings)
 
 
+def adapter_advice() -> str:
+    """Say where an export gets the configuration of an adapter."""
+    return (
+        f"Pass as {option('like')} the adapter's own folder, with its {ADAPTER_CONFIG}: a "
+        "trainer's checkpoint, or what the PEFT model's save_pretrained writes, even before "
+        "training"
+    )
+
+
 def has_lora(names: Iterable[str]) -> bool:
     """Whether some of these tensors belong to a LoRA adapter."""
     return any(".lora_" in name for name in names)
@@ -126,7 +132,8 @@ def _adapter_names(part: Part, contents: Contents) -> dict[str, str]:
     adapters = {found[1] for found in matches if found}
     for inner in (part.folder / adapter for adapter in sorted(adapters)):
         if (inner / ADAPTER_CONFIG).exists():
-            raise ValueError(f"the run trains the adapter {inner.name!r}: pass {inner} as --like")
+            advice = f"pass {inner} as {option('like')}"
+            raise ValueError(f"the run trains the adapter {inner.name!r}: {advice}")
     halves = tuple(f".lora_{half}.{adapter}.weight" for adapter in adapters for half in "AB")
     frozen = [name for name in untrained_of(contents) if name.endswith(halves) or name in saved]
     ours = (name for name in trained + frozen if name in part.names)
@@ -148,7 +155,7 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
     if new and (is_adapter or has_lora(new)):  # PEFT would ignore them
         raise ValueError(
             f"the run trains an adapter, and {folder} lacks its {shown_names(new)}. "
-            f"{ADAPTER_FOLDER}. {WAY_OUT}"
+            f"{adapter_advice()}. {WAY_OUT}"
         )
     if found.outside:
         outside = shown_names(found.outside)

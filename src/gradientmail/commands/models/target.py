@@ -18,6 +18,7 @@ from gradientmail.commands.models.like import WEIGHTS, Like
 from gradientmail.commands.models.parts import ADAPTER_CONFIG, DIFFUSERS, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import match, untrained_of
 from gradientmail.errors import ProtocolError
+from gradientmail.events.advice import option
 from gradientmail.events.base import shown_names
 from gradientmail.utils.safetensors_file import (
     SavedTensor,
@@ -65,10 +66,10 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
         old = next(out.glob(pattern), None)
         is_replaced = like is not None and any(like.glob(pattern))
         if old and not is_replaced:
+            as_like = "" if like else f", and pass this one as {option('like')}"
             raise ValueError(
                 f"{out} holds {old.name}, which would be loaded instead of or along with the "
-                "export. Export into another "
-                f"folder{'' if like else ', and pass this one as --like'}"
+                f"export. Export into another folder{as_like}"
             )
 
 
@@ -86,7 +87,7 @@ def check_nothing_is_lost(contents: Contents, replaced: Iterable[Path]) -> None:
         raise ValueError(
             "the export would replace tensors that the run does not hold: "
             f"{shown_names(sorted(old.tensor.name for old in lost))}. Export into another folder, "
-            "and pass this one as --like"
+            f"and pass this one as {option('like')}"
         )
 
 
@@ -123,7 +124,7 @@ def changes_to(folder: Path, like: Like) -> Changes:
     if mixed and any(TOKENIZER.fullmatch(str(name)) for name in copied):
         raise ValueError(
             f"{folder} holds {shown_names(mixed)}, which a loader would mix with the tokenizer of "
-            "--like. Remove such files, or export into a new folder"
+            f"{option('like')}. Remove such files, or export into a new folder"
         )
     return Changes(copied, tuple(kept))
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
 from gradientmail.commands.models.contents import Contents
+from gradientmail.events.advice import option
 from gradientmail.utils.safetensors_file import SavedTensor
 from gradientmail.utils.schema import TensorSpec
 
@@ -127,7 +128,7 @@ def _with_prefix(
     if another_fits_better or has_collisions:
         raise ValueError(
             "several parts of the run's model match the saved model, for example a student and "
-            f"its teacher. Export into a new folder without --like. {WAY_OUT}"
+            f"its teacher. Export into a new folder without {option('like')}. {WAY_OUT}"
         )
     return renamed, [key for key in trained if not names[key].startswith(parent)]
 

@@ -80,7 +80,7 @@ class MeasuredPacing(Pacing):
         is_billed: bool,
         least_round: Callable[[], float],
     ) -> None:
-        """``least_round`` returns the seconds that a round needs of the run's budget of requests."""
+        """``least_round`` returns the seconds that the budget of requests needs for a round."""
         super().__init__(context, claim)
         self._least_round = least_round
         self._run = ConfiguredRun.of(context.run)

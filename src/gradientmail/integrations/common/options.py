@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -9,6 +10,7 @@ from typing import Any, Self
 from gradientmail.core.exchange.node_ids import learner_id_of
 from gradientmail.events import Event, log_events
 from gradientmail.events.reporting import EventEmitter, checked
+from gradientmail.features.admission.jobs import Job
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.counting import Count, counter_for
@@ -16,6 +18,7 @@ from gradientmail.integrations.common.planned_session import TotalSamples, with_
 from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.lateness import after_looking
+from gradientmail.session.lookup import run_id_in
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
@@ -85,19 +88,36 @@ class CallbackOptions:
             manage_outputs=manage_outputs,
         )
 
-    def for_training(self, ask: Callable[[Callable[[], Any]], Any]) -> Self:
-        """Return the options for the next training. ``ask`` calls a function on the first rank."""
-        if self.sweep is None:
+    def for_training(
+        self, ask: Callable[[Callable[[], Any]], Any], describe: Callable[[], Job]
+    ) -> Self:
+        """Return the options for the next training. ``ask`` calls a function on the first rank.
+
+        ``describe`` returns as much of the training's job as is known. Only a sweep calls it.
+        """
+        if (sweep := self.sweep) is None:
             return self
-        trial = ask(self.sweep.next_trial)
+        trial = ask(lambda: sweep.trial_for(describe(), self.session))
         session = self.session | {"restart": self.session.get("restart") or trial.restart}
-        mailbox = self.sweep.mailbox_at(trial.address)
+        mailbox = sweep.mailbox_at(trial.address)
         return replace(self, mailbox=mailbox, session=session, trial=trial)
 
-    def begin_training(self) -> None:
-        """Count the trial, if this is one."""
+    def may_continue(self, run_id: str) -> bool:
+        """Whether the next training could be that of this run. On the first rank."""
+        if self.sweep is None:
+            return run_id == run_id_in(self.mailbox)
+        return self.sweep.may_continue(run_id)
+
+    def joining(self) -> AbstractContextManager[None]:
+        """Take the trial, if this is one, once the block has joined the run."""
+        if self.sweep is None or self.trial is None:
+            return nullcontext()
+        return self.sweep.joining(self.trial)
+
+    def note_interrupt(self) -> None:
+        """Let a later training continue the trial, if this is one."""
         if self.sweep is not None and self.trial is not None:
-            self.sweep.begin(self.trial)
+            self.sweep.give_back(self.trial)
 
     def emit(self, event: Event) -> None:
         """Send an event to the user's callbacks, on this thread. It needs no open session."""

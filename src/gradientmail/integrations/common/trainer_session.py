@@ -164,16 +164,16 @@ class TrainerSession:
             if arguments.resume:
                 statement = replace(self._early_stop, describe=statement.describe)
         self._end_predecessor()
-        arguments.begin_training()
-        session = PlannedSession(
-            model,
-            arguments.mailbox,
-            self._session_options(rank),
-            job_plan,
-            optimizers=self._optimizers,
-            optimizer_kind=kind_of(self._optimizers),
-            statement=statement,
-        )
+        with arguments.joining():
+            session = PlannedSession(
+                model,
+                arguments.mailbox,
+                self._session_options(rank),
+                job_plan,
+                optimizers=self._optimizers,
+                optimizer_kind=kind_of(self._optimizers),
+                statement=statement,
+            )
         self.session: PlannedSession | None = session
         """The open session; None after training."""
         self._evaluated: PlannedSession | None = session
@@ -473,6 +473,8 @@ class TrainerSession:
 
     def keep_steps(self) -> None:
         """After Ctrl-C, keep the steps that are not merged yet, for ``restore_interrupted``."""
+        if self.session is not None:
+            self.arguments.note_interrupt()
         if self.arguments.resume and self._ranks == 1 and self.session and self._model is not None:
             with suppress(Exception, KeyboardInterrupt):  # the node must still be able to leave
                 _interrupted[self._model] = self.arguments.place, self.session.state_dict()

@@ -14,11 +14,16 @@ from typing import Any, Literal, Self
 from gradientmail.integrations.launch import VARIABLE
 
 type Stage = Literal[
-    "started", "stepping", "joined", "catches-hangup", "finished", "preempted", "stopped"
+    "started",  # Python has started
+    "has-trainer",  # it has imported a trainer
+    "stepping",  # an optimizer has made its first steps
+    "alone",  # it has gone on stepping, in a process that has imported nothing that could join
+    "joined",  # a trainer joins the run
+    "catches-hangup",  # the script has its own handler for SIGHUP
+    "finished",  # the training has ended
+    "preempted",  # a signal has ended it
+    "stopped",  # ``gradientmail stop`` has ended it
 ]
-"""Python has started; an optimizer has made its first steps; a trainer joins the run; the script
-has its own handler for SIGHUP; the training has ended; a signal has ended it; ``gradientmail stop``
-has ended it."""
 
 
 @dataclass(frozen=True)
@@ -52,14 +57,17 @@ class LaunchFolder:
         """Return what a process has passed to ``write_failure``; empty if none has."""
         return max((path.read_text() for path in self.path.glob("*.failure")), default="")
 
-    def write_trials(self, count: int) -> None:
-        """Store the number of the trial with which the command's next process begins."""
-        (self.path / "trials").write_text(str(count))
+    def note_trial(self, number: int, *, is_taken: bool) -> None:
+        """Record whether the command's next processes have to leave out this trial of a sweep."""
+        path = self.path / f"{number}.trial"
+        if is_taken:
+            path.touch()
+        else:
+            path.unlink(missing_ok=True)
 
-    def read_trials(self) -> int:
-        """Return what ``write_trials`` has stored, or 0."""
-        path = self.path / "trials"
-        return int(path.read_text()) if path.exists() else 0
+    def read_trials(self) -> set[int]:
+        """Return the trials that are taken."""
+        return {int(path.stem) for path in self.path.glob("*.trial")}
 
     def mark(self, stage: Stage) -> None:
         """Record that this process has reached ``stage``."""

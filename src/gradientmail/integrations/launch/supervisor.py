@@ -25,8 +25,14 @@ from gradientmail.integrations.launch.watchdog import watched
 
 POLL_SECONDS = 0.1
 STARTUP = Path(__file__).with_name("startup")
-LOADING_SECONDS = 300.0
+LOADING_SECONDS = 50.0
 """Only PyTorch's steps can be seen. Any other command gets this long to load before a warning."""
+TRAINER_LOADING_SECONDS = 300.0
+"""A command that has imported a trainer gets this long, since it is probably loading its model."""
+ALONE_SECONDS = 30.0
+"""Optimizer steps may prepare a model for a trainer. After this long, they are a training."""
+KILL_SECONDS = 30.0
+"""A command that is ended for training alone has this long after SIGTERM."""
 WAYS_IN = (
     "It must train with the trainer of transformers, TRL, Lightning or mlx-lm, and keep PYTHONPATH "
     "and the rest of its environment. Otherwise start it without gradientmail run, and give its "
@@ -36,21 +42,30 @@ NO_TRAINER = f"the command has ended, but no trainer has joined the run. {WAYS_I
 TRAINS_ALONE = (
     f"the command trains alone: it takes optimizer steps, but no trainer has joined. {WAYS_IN}"
 )
+ENDED_ALONE = (
+    "the command was ended, because it has trained alone without importing a trainer. "
+    f"{WAYS_IN}. If its steps only prepare a later trainer's, pass --allow-alone"
+)
 MAY_TRAIN_ALONE = (
     "no trainer has joined the run yet. Unless the command is still loading, it trains alone. "
     f"{WAYS_IN}"
 )
 
 
-async def supervise(command: Sequence[str], callback_arguments: dict[str, Any]) -> int:
+async def supervise(
+    command: Sequence[str], callback_arguments: dict[str, Any], *, allow_alone: bool
+) -> int:
     """Run ``command``, and return its exit status as a shell would.
 
-    Raises ``GradientMailError`` if the command succeeds without a trainer that has joined, and
-    ``TrainingIncomplete`` if the run lacks much of its training.
+    Raises ``GradientMailError`` if the command succeeds without a trainer that has joined, or is
+    ended for training alone, and ``TrainingIncomplete`` if the run lacks much of its training.
     """
     with _temporary_folder() as folder, watched(folder):
         folder.write_arguments(callback_arguments)
-        status = await _Command(command, folder).wait()
+        running = _Command(command, folder, math.inf if allow_alone else ALONE_SECONDS)
+        status = await running.wait()
+        if running.was_alone:
+            raise GradientMailError(ENDED_ALONE)
         if failure := folder.read_failure():
             raise TrainingIncomplete(failure)
         if folder.has_reached("stopped"):  # a launcher exits with 1, whatever its workers do
@@ -75,15 +90,21 @@ def _temporary_folder() -> Generator[LaunchFolder]:
 class _Command:
     """The user's command as a subprocess: passes signals to it, and waits for all its trainers."""
 
-    def __init__(self, command: Sequence[str], folder: LaunchFolder) -> None:
+    def __init__(self, command: Sequence[str], folder: LaunchFolder, alone_seconds: float) -> None:
+        """The command is ended once it has trained alone for ``alone_seconds``."""
         self._folder = folder
         self._stop_signal = 0
         self._signalled = set[int]()
         self._awaits_trainer = True
-        self._loaded_by = time.monotonic() + LOADING_SECONDS
+        self._began = time.monotonic()
+        self._warnings = set[str]()
+        self.was_alone = False
+        """Whether the command is ended for training alone."""
+        self._kill_at = math.inf
         self._catch_signals()
+        environment = _environment(folder) | {"GRADIENTMAIL_ALONE": str(alone_seconds)}
         # Descriptors stay open for arguments such as the shell's <(...).
-        self._process = subprocess.Popen(command, env=_environment(folder), close_fds=False)  # noqa: S603
+        self._process = subprocess.Popen(command, env=environment, close_fds=False)  # noqa: S603
 
     def _catch_signals(self) -> None:
         reactions = {
@@ -123,19 +144,26 @@ class _Command:
 
     async def wait(self) -> int:
         """Wait for the command and for its trainers, which may outlive their launcher."""
-        while self._process.poll() is None or self._folder.living("joined"):
+        while self._process.poll() is None or self._trainers():
             await asyncio.sleep(POLL_SECONDS)
+            if time.monotonic() > self._kill_at:
+                self._kill_at = math.inf
+                self._stop_signal = signal.SIGKILL
+                self._signalled.clear()
             if os.getpid() == 1:
                 self._reap_orphans()
             if self._stop_signal:
                 self._stop_next_processes()
             elif self._awaits_trainer:
-                self._warn_if_alone()
+                self._look_for_trainer()
         if self._stop_signal:
             self._stop_next_processes()
             return 128 + self._stop_signal
         status = self._process.wait()
         return status if status >= 0 else 128 - status
+
+    def _trainers(self) -> set[int]:
+        return self._folder.living("alone" if self.was_alone else "joined")
 
     def _reap_orphans(self) -> None:
         """A container's first process inherits all orphans, which stay zombies until it waits."""
@@ -145,17 +173,27 @@ class _Command:
                 if process_id == self._process.pid and self._process.returncode is None:
                     self._process.returncode = os.waitstatus_to_exitcode(status)
 
-    def _warn_if_alone(self) -> None:
-        """The command is not stopped: its steps may only prepare the model for a trainer."""
-        is_stepping = self._folder.has_reached("stepping")  # first, since a trainer joins before
-        if self._folder.has_reached("joined"):
+    def _look_for_trainer(self) -> None:
+        """End a command that trains alone, and warn of one that may."""
+        folder = self._folder
+        is_alone = folder.has_reached("alone")  # first, since a trainer joins before its steps
+        is_stepping = folder.has_reached("stepping")
+        loading = TRAINER_LOADING_SECONDS if folder.has_reached("has-trainer") else LOADING_SECONDS
+        if folder.has_reached("joined"):
             self._awaits_trainer = False
+        elif is_alone:
+            self.was_alone = True
+            self._kill_at = time.monotonic() + KILL_SECONDS
+            self._request_stop(signal.SIGTERM)
         elif is_stepping:
-            self._awaits_trainer = False
-            write_line(TRAINS_ALONE)
-        elif time.monotonic() > self._loaded_by:
-            self._loaded_by = math.inf
-            write_line(MAY_TRAIN_ALONE)
+            self._warn_once(TRAINS_ALONE)
+        elif time.monotonic() > self._began + loading:
+            self._warn_once(MAY_TRAIN_ALONE)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            write_line(warning)
 
     def _stop_next_processes(self) -> None:
         """Signal the trainers first, and all other processes once the trainers have left the run.

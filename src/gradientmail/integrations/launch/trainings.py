@@ -4,7 +4,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 
 from gradientmail import backend as backends
 from gradientmail.errors import GradientMailError, TrainingIncomplete
@@ -21,7 +22,7 @@ from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
 
 _trials: list[int] = []
-"""In a process that counts trials: the number of its first one, and of each next one."""
+"""The trials that this process has taken."""
 
 
 class _CommandSweep(Sweep):
@@ -30,15 +31,14 @@ class _CommandSweep(Sweep):
     A process that dies in a trial is taken to start over, as under ``torchrun --max-restarts``.
     """
 
-    def _count(self) -> int:
-        if not _trials:
-            _trials.append(LaunchFolder.inherited().read_trials())
-        return _trials[-1]
-
-    def begin(self, trial: Trial) -> None:
-        if _trials:  # else this is another rank
-            _trials.append(trial.number + 1)
-            LaunchFolder.inherited().write_trials(_trials[0])
+    @contextmanager
+    def joining(self, trial: Trial) -> Generator[None]:
+        folder = LaunchFolder.inherited()
+        for number in _trials:
+            folder.note_trial(number, is_taken=False)
+        _trials.append(trial.number)
+        with super().joining(trial):
+            yield
 
     def mailbox_at(self, address: str) -> Mailbox | str:
         return _with_key(address)
@@ -67,7 +67,9 @@ def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **mor
     if arguments.get("backend"):
         arguments["backend"] = getattr(backends, arguments["backend"])()
     if arguments.pop("sweep", False):
-        arguments["sweep"] = _CommandSweep(arguments["mailbox"])
+        arguments["sweep"] = _CommandSweep(
+            arguments["mailbox"], LaunchFolder.inherited().read_trials()
+        )
     else:
         arguments["mailbox"] = _with_key(arguments["mailbox"])
     return callback_class(**arguments, **more, stop_on=stop_on)
@@ -147,6 +149,6 @@ def end(stop_signal: int | None, *, is_stopped: bool = False) -> None:
     if is_stopped and not folder.read_arguments().get("allow_unfinished"):
         folder.mark("stopped")
         sys.exit(STOPPED_STATUS)
-    if _trials:
-        folder.write_trials(_trials[-1])
+    for number in _trials:
+        folder.note_trial(number, is_taken=True)
     folder.mark("finished")

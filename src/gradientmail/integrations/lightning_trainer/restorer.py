@@ -7,6 +7,7 @@ keeps *notes* beside its checkpoints: the current state of its schedulers, and o
 
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -52,6 +53,17 @@ def callback_settings(trainer: Any) -> Settings:
     return found
 
 
+def job_at_setup(trainer: Any, module: Any) -> Job:
+    """Describe what is known of the job before the trainer has its optimizers and its data."""
+    # No list can name the arguments of every module, so all count as the script's own.
+    declared = dict.fromkeys(declared_by(type(module)), False)
+    settings = settings_of("hparams", module.hparams, declared)
+    clipping = {name: getattr(trainer, name) or "None" for name in CLIPPING}
+    settings |= settings_of("trainer", clipping, dict.fromkeys(CLIPPING, True))
+    has_steps = trainer.max_steps > 0
+    return Job(epochs=0 if has_steps else max(trainer.max_epochs or 0, 0), settings=settings)
+
+
 class LightningRestorer(ResumeReport):
     """Restores the optimizers, schedulers, callbacks and counters from a Lightning checkpoint.
 
@@ -63,20 +75,15 @@ class LightningRestorer(ResumeReport):
         self._trainer = trainer
         self._schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         module = trainer.lightning_module
+        job = job_at_setup(trainer, module)
         common = optimizer_settings(trainer.optimizers, is_fresh=True) | model_settings(model)
-        # No list can name the arguments of every module, so all count as the script's own.
-        common |= settings_of(
-            "hparams", module.hparams, dict.fromkeys(declared_by(type(module)), False)
-        )
-        clipping = {name: getattr(trainer, name) or "None" for name in CLIPPING}
-        common |= settings_of("trainer", clipping, dict.fromkeys(CLIPPING, True))
+        common |= job.settings
         common |= schedule_settings(self._schedulers)
         local = callbacks | optimizer_layout(trainer.optimizers)
         common["schedulers"] = str([type(scheduler).__name__ for scheduler in self._schedulers])
         for number, scheduler in enumerate(self._schedulers):
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
-        has_steps = trainer.max_steps > 0
-        self.job = Job(epochs=0 if has_steps else max(trainer.max_epochs or 0, 0), settings=common)
+        self.job = replace(job, settings=common)
         settings = trainer.strategy.broadcast(common | local)
         super().__init__(settings)
         self.tensors = StateChanges(module.state_dict)

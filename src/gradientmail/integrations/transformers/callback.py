@@ -9,7 +9,7 @@ those are wrapped in their classes.
 
 import weakref
 from contextlib import ExitStack
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +32,7 @@ from gradientmail.integrations.transformers.checkpoints import (
 )
 from gradientmail.integrations.transformers.model_files import store_model_files
 from gradientmail.integrations.transformers.saved import Saved, ask
-from gradientmail.integrations.transformers.train_call import TrainCall
+from gradientmail.integrations.transformers.train_call import TrainCall, whole_job
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 from gradientmail.upgrade import checkpoints as upgrade
@@ -138,10 +138,10 @@ class GradientMailCallback(TrainerCallback):
     def _train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
-        self._current = self._arguments.for_training(ask)
-        if self._current.manage_outputs:
-            curves.separate_logs(trainer, node_name(self._current.session.get("learner_id")))
-        if saved := checkpoint_to_load_manually(trainer, self._current, choice):
+        arguments = self._current = self._arguments
+        if arguments.manage_outputs:
+            curves.separate_logs(trainer, node_name(arguments.session.get("learner_id")))
+        if saved := checkpoint_to_load_manually(trainer, arguments, choice):
             self._requested = saved
             if args:
                 args = (None, *args[1:])
@@ -177,7 +177,11 @@ class GradientMailCallback(TrainerCallback):
             self._training.detach()
         trainer, checkpoint = internals.calling_trainer(Trainer)
         internals.check(trainer)
-        arguments = self._current or self._arguments.for_training(ask)
+        arguments = self._current or self._arguments
+        if arguments.trial is None:  # a trainer that tries again stays in its trial
+            arguments = arguments.for_training(ask, partial(whole_job, trainer, arguments.deal))
+        if self._current is not None:
+            self._current = arguments
         if state.is_hyper_param_search and arguments.sweep is None:
             raise ValueError(
                 "the trials of a hyperparameter search would all train one run. To give each its "

@@ -43,7 +43,6 @@ from gradientmail.integrations.transformers.saved import (
     newest_in,
     saved_in,
 )
-from gradientmail.session.lookup import run_id_in
 
 
 def checkpoint_to_load_manually(
@@ -55,7 +54,7 @@ def checkpoint_to_load_manually(
     if not isinstance(choice, str | Path):
         return None
     saved = ask(partial(saved_in, Path(choice)))
-    if saved is None or saved.origin.run != ask(partial(run_id_in, arguments.mailbox)):
+    if saved is None or not ask(partial(arguments.may_continue, saved.origin.run)):
         return None
     has_other_steps = saved.origin.step_samples != _step_samples(trainer.args)
     return saved if has_other_steps or saved.step >= saved.origin.planned_steps else None

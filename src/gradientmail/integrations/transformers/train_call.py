@@ -5,12 +5,15 @@ import operator
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 import torch
 from transformers import ProgressCallback
 
 from gradientmail.events.metrics import PREFIX
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.sharding.fingerprint import fingerprints_of
 from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
 from gradientmail.features.sharding.streams import StreamShard
 from gradientmail.integrations.common.options import CallbackOptions
@@ -22,8 +25,10 @@ from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     exchanged_model,
 )
+from gradientmail.integrations.transformers.description import job_of
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
+from gradientmail.integrations.transformers.notebook_bars import NotebookBars
 from gradientmail.integrations.transformers.restorer import early_stopping_of, stoppers_of
 from gradientmail.session.loader_readers import open_shard
 from gradientmail.session.loop.schedulers import RunSchedule, can_follow, rate_of
@@ -100,6 +105,7 @@ class TrainCall:
         self.trainer_session.shows_progress = not (
             args.disable_tqdm or _bars(trainer)
         )  # in a notebook
+        self._notebook_bars = NotebookBars(trainer)
         self._has_length = self.trainer_session.position is not None
         checkpoints.begin(self.trainer_session)
         self._has_result = checkpoints.has_result(self.trainer_session)
@@ -180,6 +186,8 @@ class TrainCall:
 
     def _move_bar(self, state: Any, progress: float | None) -> None:
         """Show the run's progress in the bar, or the trainer's own if that is further along."""
+        if progress is not None:
+            self._notebook_bars.follow(progress)
         for display in _bars(self._trainer):
             if progress is not None and display.training_bar is not None:
                 step = max(int(progress * state.max_steps), state.global_step)
@@ -399,6 +407,18 @@ class TrainCall:
             # ``enable_jit_checkpoint`` is saving after SIGTERM, with no time to wait for rounds.
             self.trainer_session.abandon_after_sigterm()
         return result
+
+
+def whole_job(trainer: Any, deal: bool | str) -> Job:
+    """Describe the job of a trainer that begins to train, with its length and its data."""
+    args = trainer.args
+    plan = _plan_of(args, trainer.state, has_skipped=False)
+    return replace(
+        job_of(trainer),
+        steps=int(plan.steps),
+        batching=(plan.batch_size, plan.accumulation, args.world_size // _sharing(trainer)),
+        data=fingerprints_of([trainer.callback_handler.train_dataloader], deal, args.world_size),
+    )
 
 
 def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> TrainerPlan:

@@ -1,6 +1,6 @@
 """A store in a Hugging Face bucket: ``S3Mailbox`` with the settings of its S3 gateway.
 
-They follow https://huggingface.co/docs/hub/storage-buckets-s3 and .../docs/hub/rate-limits.
+They follow the Hub's documentation, under "S3 Compatibility" and "Hub Rate limits".
 """
 
 import json

@@ -8,6 +8,7 @@ import fcntl
 import itertools
 import os
 import sys
+import time
 from contextlib import suppress
 from functools import wraps
 from importlib import import_module
@@ -21,6 +22,8 @@ TRAINER_MODULES = (
     "pytorch_lightning.trainer",
     "mlx_lm.tuner.trainer",
 )
+JOINING_MODULES = (*TRAINER_MODULES, "gradientmail.session.session")
+"""A process that has imported none of these cannot join a run."""
 FIRST_STEPS = 5
 """So many steps show a training. Libraries make one or two to allocate an optimizer's state."""
 
@@ -31,6 +34,7 @@ class _TrainerFinder:
     def find_spec(self, name: str, path: Any = None, _target: Any = None) -> "ModuleSpec | None":
         if name in TRAINER_MODULES:
             _require_gradientmail()
+            _mark_process("has-trainer")
         loader = {
             "transformers.trainer_callback": _TransformersLoader,
             "mlx_lm.tuner.trainer": _MlxLmLoader,
@@ -51,10 +55,19 @@ class _OptimizerLoader(SourceFileLoader):
         super().exec_module(module)
         torch = sys.modules["torch"]
         steps = itertools.count(1)
+        alone_at = float("inf")
 
         def after_step(*_: Any) -> None:
-            if not torch.compiler.is_compiling() and next(steps) == FIRST_STEPS:
+            nonlocal alone_at
+            if torch.compiler.is_compiling():
+                return
+            if next(steps) == FIRST_STEPS:
                 _mark_process("stepping")
+                alone_at = time.monotonic() + float(os.environ.get("GRADIENTMAIL_ALONE", "inf"))
+            elif time.monotonic() > alone_at:
+                alone_at = float("inf")
+                if not any(name in sys.modules for name in JOINING_MODULES):
+                    _mark_process("alone")
 
         if torch.__version__ >= "2.3":  # a process of the command may have an older one
             module.register_optimizer_step_post_hook(after_step)
