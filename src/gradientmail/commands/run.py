@@ -23,7 +23,7 @@ from gradientmail.features.admission.admission import LATE
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.sweep import is_sweep_unfinished
-from gradientmail.mailbox.description import description_of
+from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
 from gradientmail.node.records import Exchange
@@ -173,6 +173,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="time limit for leaving the run after SIGTERM (default: 25 s after the checkpoint is "
         "saved)",
     )
+    parser.add_argument(
+        "--allow-alone",
+        action="store_true",
+        help="do not end a command that takes optimizer steps for 30 s without having imported a "
+        "trainer",
+    )
     output = parser.add_mutually_exclusive_group()
     output.add_argument(
         "-v",
@@ -213,7 +219,7 @@ async def run(arguments: argparse.Namespace) -> int:
     is_late = await _check_mailbox(arguments.url, algorithm, is_sweep=arguments.sweep)
     restart = arguments.restart or (LATE if is_late else False)
     launch = {"level": _level(arguments), "restart": restart}
-    return await supervise(command, callback_arguments | launch)
+    return await supervise(command, callback_arguments | launch, allow_alone=arguments.allow_alone)
 
 
 def _checked_command(words: list[str]) -> list[str]:
@@ -287,6 +293,8 @@ async def _check_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> bool
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")
     exchange = Exchange(with_few_retries(store))
     manifest = await find_manifest(exchange)
+    if manifest is None and not is_sweep:
+        await check_new_run(store)
     if manifest is not None and not await may_be_failed_attempt(exchange, manifest):
         existing = read_run(manifest)
         matching_run(manifest, existing.schema, algorithm, existing.averaged)
