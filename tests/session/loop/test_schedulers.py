@@ -1,14 +1,16 @@
 """Schedulers follow the script: on any node, the rates are those of one machine."""
 
 import itertools
+import time
 
 import pytest
 import torch
-from tests.session.loop.scripts import ROWS, Script, commit, together, values
+from tests.session.loop.scripts import ROWS, Script, commit, run_at, together, values
 from torch.optim.lr_scheduler import (
     CosineAnnealingLR,
     CosineAnnealingWarmRestarts,
     ExponentialLR,
+    LambdaLR,
     LinearLR,
     MultiStepLR,
     ReduceLROnPlateau,
@@ -17,7 +19,7 @@ from torch.optim.swa_utils import SWALR
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.session.loop.schedulers import Course
+from gradientmail.session.loop.courses import Course
 from gradientmail.session.session import worker_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
@@ -38,6 +40,16 @@ def warmup_that_ends(optimizer):
     return [warmup], lambda _, step: [warmup] * (step <= 20), lambda _: []
 
 
+def warmup_that_never_levels_off(optimizer):
+    warmup = LambdaLR(optimizer, lambda step: (step + 1) / 20)
+    return [warmup], lambda _, step: [warmup] * (step < 20), lambda _: []
+
+
+def epochs_warmup_that_never_levels_off(optimizer):
+    warmup = LambdaLR(optimizer, lambda epoch: (epoch + 1) / 3)
+    return [warmup], lambda *_: [], lambda epoch: [warmup] * (epoch < 2)
+
+
 def warmup_for_one_epoch(optimizer):
     """As in torchvision's detection."""
     decay, warmup = MultiStepLR(optimizer, [3, 6]), LinearLR(optimizer, 0.001, total_iters=11)
@@ -56,7 +68,8 @@ def missed_call(optimizer):
     return [decay], lambda _, step: [decay] * (step != 20), lambda _: []
 
 
-HABITS = [swa, warmup_that_ends, warmup_for_one_epoch, taking_turns, missed_call]
+WARMUPS = [warmup_that_ends, warmup_that_never_levels_off, warmup_for_one_epoch]
+HABITS = [swa, *WARMUPS, taking_turns, missed_call]
 
 
 class Job(Script):
@@ -68,7 +81,7 @@ class Job(Script):
         self.schedulers, self.after_step, self.after_epoch = habit(self.optimizer)
         self.used = {}
 
-    def train(self, session=None, meet=lambda: None, stop=None):
+    def train(self, session=None, meet=lambda: None, stop=None, pause=lambda step: None):
         loader = session.shard(self.loader) if session else self.loader
         for epoch in session.epochs(EPOCHS) if session else range(EPOCHS):
             meet()
@@ -81,6 +94,7 @@ class Job(Script):
                     scheduler.step()
                 if step == stop:
                     return self.used
+                pause(step)
             for scheduler in self.after_epoch(epoch):
                 scheduler.step()
         return self.used
@@ -109,11 +123,67 @@ def test_nodes_that_train_together_have_one_machines_rates(habit):
     by_step = {step: rate for (_, step), rate in plain.items()}
     for used in together(Job.train, *jobs, scheduler=lambda job: job.schedulers):
         assert 30 < len(used) < 66
+        if habit is warmup_that_never_levels_off:  # it takes two steps to see that it is over
+            for key in [key for key in used if key[1] > 20][:2]:
+                del used[key]
         for (epoch, step), rate in used.items():
             expected = [by_step.get(min(step, 12 * epoch + 12) + shift) for shift in shifts]
             is_past_plain = len(shifts) > 1 and step == max(by_step)  # one ahead, at the last step
             assert is_past_plain or rate in map(pytest.approx, expected), (epoch, step)
     assert [job.cautions() for job in jobs] == [[], []]
+
+
+def rates_after_a_pause(habit, step, *, is_recorded):
+    """The rates of a node that stands still after ``step``, while another trains up to step 50."""
+    store = gm.MemoryMailbox()
+    slow, fast = Job(habit), Job(habit)
+
+    def session_of(job, name):
+        return job.session(store, scheduler=job.schedulers, algorithm=AS_THEY_ARE, learner_id=name)
+
+    def pause(now):
+        if now != step:
+            return
+        with session_of(fast, "fast") as other:
+            fast.train(other, lambda: is_recorded or note_states(other, []), stop=50)
+        seen = worker_of(session).shared_state
+        while other.rounds_seen not in (record.round for record in seen.records):
+            time.sleep(0.01)
+
+    with session_of(slow, "slow") as session:
+        used = slow.train(session, pause=pause)
+    assert not [key for key in used if step + 2 < key[1] < 45]
+    assert slow.cautions() == []
+    return {key: rate for key, rate in used.items() if key[1] > 45}
+
+
+@pytest.mark.parametrize("step", [1, 9])
+@pytest.mark.parametrize("habit", [swa, *WARMUPS, taking_turns])
+@pytest.mark.each_value
+def test_a_node_that_skips_a_turn_takes_it_from_the_run(habit, step):
+    used = rates_after_a_pause(habit, step, is_recorded=True)
+    plain = Job(habit).train()
+    assert used == pytest.approx({key: plain[key] for key in used})
+
+
+@pytest.mark.parametrize(
+    ("habit", "settled"),
+    [(warmup_that_never_levels_off, 2), (epochs_warmup_that_never_levels_off, 12)],
+)
+def test_a_warmup_whose_end_no_node_has_seen_ends_at_the_base_rate(habit, settled):
+    """A node takes two steps, or the end of an epoch, to see that the warmup is over."""
+    used = rates_after_a_pause(habit, 14, is_recorded=False)
+    assert list(used.values())[settled:] == pytest.approx([0.01] * (len(used) - settled))
+
+
+@pytest.mark.parametrize("habit", WARMUPS)
+def test_a_warmup_is_complete_on_a_node_that_starts_after_it_in_a_run_without_records(habit):
+    """A fork is such a run. The node's first step shows the script's calls, and has no rate."""
+    job = Job(habit)
+    with job.session(run_at(30, 96), scheduler=job.schedulers) as session:
+        used = job.train(session)
+    plain = Job(habit).train()
+    assert used == pytest.approx({key: rate for key, rate in plain.items() if key[1] > 31})
 
 
 @pytest.mark.parametrize(
@@ -125,10 +195,10 @@ def test_nodes_that_train_together_have_one_machines_rates(habit):
     ],
 )
 def test_one_departure_is_not_repeated_for_the_skipped_steps(moves, position):
-    course = Course(pace=1, epoch_pace=0)
-    for step, move in moves.items():
-        course.note_step(move, step, 0)
-    assert course.at(30, 0) == position
+    course = Course(1, lasting=2)
+    for step, move in ({9: 1, 10: 1} | moves).items():
+        course.note(step - 1, [move], is_whole=True, has_gaps=True)
+    assert course.calls(30) == [position]
 
 
 def test_a_late_node_with_half_the_batch_size_has_the_turn_at_its_own_step():

@@ -10,10 +10,10 @@ import inspect
 import math
 import operator
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
@@ -22,7 +22,13 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLR
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import LoopState
 from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.loop.courses import Courses
 from gradientmail.session.loop.rates import innermost
+
+KEPT_STEPS = 3
+"""At the job's end, a loop goes back over its last step, and over the batches after that."""
+KEPT_SKIPS = 32
+"""The other nodes' records of a turn arrive before a node has skipped this many times."""
 
 
 def can_follow(job: JobProgress, scheduler: object, length: float) -> bool:
@@ -110,72 +116,11 @@ class _Saved(NamedTuple):
     groups: list[tuple[dict[str, Any], dict[str, Any]]]
 
 
-@dataclass
-class Course:
-    """A scheduler's position, if the script goes on as in its last step and its last epoch.
+class Moment(NamedTuple):
+    """A point of the job: the steps and the epochs that lie before it."""
 
-    The position is ``offset + shift + pace · steps + epoch_pace · epochs``. When the script changes
-    a pace, the first two change with it, so that the position stays continuous.
-    """
-
-    pace: int = 0
-    epoch_pace: int = 1
-    """Until an epoch has ended, a scheduler that no step moves is taken to be one for epochs."""
-    offset: int = 0
-    shift: float = 0.0
-    """The part of the offset that stems from steps, and so depends on a node's batch size."""
-    undecided_since: int | None = None
-    """The steps that were made when the script departed from its pace, until its next step."""
-    has_begun_turn: bool = False
-    """Whether the last step has moved the scheduler, and the one before has not."""
-    epoch_turns: int = 0
-    """How often the script has begun to step it after an epoch."""
-
-    def at(self, steps: int, epochs: int) -> int:
-        """Return the position after this many steps and epochs."""
-        return self.offset + round(self.shift) + self.pace * steps + self.epoch_pace * epochs
-
-    def note_step(self, move: int, steps: int, epochs: int) -> None:
-        """Follow the script, which has made this ``move`` in the last of these ``steps``.
-
-        One departure may be a missed call, or the end of a warmup. Only the next step shows which,
-        so the steps that are skipped until then get the move of that one.
-        """
-        self.has_begun_turn = move > 0 and not self.pace and self.undecided_since is None
-        if self.undecided_since is not None:
-            self.pace = max(move, 0)
-            self.shift += move - self.pace * (self.undecided_since + 1)
-            self.undecided_since = None
-        elif move != self.pace:
-            self.shift += self.pace * (steps - 1) + move
-            self.pace = 0
-            self.undecided_since = steps
-            self.change_epoch_pace(0, epochs)
-
-    def change_epoch_pace(self, pace: int, since: int) -> None:
-        """Let each epoch after the first ``since`` have this ``pace``."""
-        self.offset += (self.epoch_pace - pace) * since
-        self.epoch_pace = pace
-
-    def correct_pace(self, pace: int) -> None:
-        """Replace a pace that was a guess. Unlike a change, it holds for the past steps too."""
-        self.pace = max(pace, 0)
-
-    def correct_epoch_pace(self, pace: int) -> None:
-        """Like ``correct_pace``, for the epochs."""
-        self.epoch_pace = pace
-
-    def pass_through(self, position: int, steps: int, epochs: int) -> None:
-        """Let the course have this ``position`` after this many steps and epochs."""
-        self.offset += position - self.at(steps, epochs)
-
-    def stretch(self, factor: float) -> None:
-        """Convert the course to a job with this many times as many steps."""
-        self.shift *= factor
-
-    def note_epoch_turn(self) -> None:
-        """Note that the script has begun to step the scheduler after an epoch."""
-        self.epoch_turns += 1
+    steps: int
+    epochs: int
 
 
 class Plateaus:
@@ -186,26 +131,18 @@ class Plateaus:
 
     def __init__(self, schedulers: list[Any]) -> None:
         self._schedulers = schedulers
-        self._highest = self._reported = self._rate()
+        self._highest = self._rate()
         self._run_rate = 0.0
         """The run's rate, until this node has caught up with it."""
 
     def _rate(self) -> float:
         return rate_of(self._schedulers[0].optimizer) if self._schedulers else 0.0
 
-    def has_lowered_again(self) -> bool:
-        """Whether the rate has fallen since the last call of ``lowered_rate``."""
-        rate = self._rate()
-        self._highest = max(self._highest, rate)
-        return rate < min(self._reported, self._highest)
-
     def lowered_rate(self) -> float:
         """Return the rate if it is below its peak, and otherwise 0."""
         rate = self._rate()
         self._highest = max(self._highest, rate)
-        is_lowered = rate < self._highest
-        self._reported = rate if is_lowered else math.inf
-        return rate if is_lowered else 0.0
+        return rate if rate < self._highest else 0.0
 
     def adopt(self, rate: float) -> None:
         """Note another node's ``lowered_rate``."""
@@ -234,7 +171,7 @@ class Plateaus:
 
 
 class Schedulers:
-    """The schedulers that were passed to ``Session``, with the ``Course`` of each.
+    """The schedulers that were passed to ``Session``, and the ``Courses`` of the script's calls.
 
     Its truth value is False if none of them counts steps, which ``ReduceLROnPlateau`` does not.
     """
@@ -248,70 +185,75 @@ class Schedulers:
         self._counting = [each for each in found if position_of(each) is not None]
         self.has_foreign = len(plateaus) + len(self._counting) < len(found)
         """Whether one cannot be placed, so that only the script can set its rate."""
-        self._positions = [
-            partial(getattr, each, "last_epoch")
-            if isinstance(each, LRScheduler)
-            else partial(position_of, each)
-            for each in self._counting
-        ]
         self.steered = {id(innermost(scheduler.optimizer)) for scheduler in found}
         """The ``id`` of each optimizer that has one of the schedulers."""
-        self._courses = [Course() for _ in self._counting]
-        self._order = list(range(len(self._counting)))
-        """Their indices, in the order of their turns. Most change the rate that another has set."""
-        self._last_turn = 0.0
-        """The step at which a course has last changed."""
-        self._run_turn = 0.0
-        """That of the adopted courses. The run may lack earlier steps, which the node repeats."""
-        self.knows_paces = not self._counting
-        self._knows_epoch_paces = False
-        self._job_steps = 0.0
-        self._stretch = 1.0
-        """The factor by which the job's number of steps has changed since the last step."""
+        self.courses = Courses(len(self._counting))
+        self._job_epochs = 0
         self.follows = False
         """Whether they are placed. Until the node skips, they stay where the script has them."""
         self._before = self.positions()
         self._has_replaced_moves = False
-        self._saved: _Saved | None = None
+        self._before_steps = deque[_Saved](maxlen=KEPT_STEPS)
+        """The states to return to if the script repeats one of its last steps."""
+        self._first: _Saved | None = None
+        """The state with which the node has joined."""
+        self._before_skips = deque[_Saved](maxlen=KEPT_SKIPS)
+        """The states to return to if the script turns out to have stopped in the skipped steps."""
+        self._states_read: Sequence[LoopState] = ()
+        self._warmup_ends: dict[tuple[int, int], int | None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._counting)
 
     def positions(self) -> list[int]:
         """Return how often each scheduler has been stepped."""
-        return list(map(operator.call, self._positions))
+        return list(map(position_of, self._counting))
 
     def take_moves(self) -> tuple[int, ...]:
         """Return how far the script has moved each scheduler since the last call or placing."""
         before = self._before
         self._has_replaced_moves = False
         self._before = self.positions()
-        return tuple(map(operator.sub, self._before, before))
+        return tuple(round(now - then) for now, then in zip(self._before, before, strict=True))
 
     def have_moved(self) -> bool:
         """Whether the script has moved a scheduler since ``take_moves``."""
         return self._has_replaced_moves or self.positions() != self._before
 
-    def adopt(self, state: LoopState) -> None:
-        """Continue the courses of another node, if it has as many schedulers."""
-        count = len(self._counting)
-        if not len(state.paces) == len(state.offsets) == count:
-            return
-        self._courses = [
-            Course(pace, int(not pace), offset)
-            for pace, offset in zip(state.paces, state.offsets, strict=True)
-        ]
-        for index, shift in zip(range(count), state.shifts, strict=False):
-            self._courses[index] = replace(self._courses[index], shift=shift)
-        for course, pace in zip(self._courses, state.epoch_paces, strict=False):
-            course.correct_epoch_pace(pace)
-        if sorted(state.order) == sorted(self._order):
-            self._order = list(state.order)
-        self._last_turn = self._run_turn = state.last_turn
-        self.plateaus.adopt(state.plateau_rate)
-        self._job_steps = state.iterations / state.accumulation
-        self._knows_epoch_paces = bool(state.epoch_paces)
-        self.knows_paces = self.follows = True
+    def have_moved_as_before(self) -> bool:
+        """Whether the script's calls since ``take_moves`` are those of its last step."""
+        course = self.courses.steps
+        usual = map(operator.mul, course.paces, course.called)
+        return self.courses.is_known and self.positions() == list(
+            map(operator.add, self._before, usual)
+        )
+
+    def start(self, states: Sequence[LoopState], job_epochs: int) -> None:
+        """Begin with the schedulers as the script has left them, and with the run's ``states``."""
+        self.take_moves()  # the script may have loaded a checkpoint
+        self._job_epochs = job_epochs
+        self._first = self._state()
+        self._adopt(states)
+
+    def _adopt(self, states: Sequence[LoopState]) -> None:
+        """Continue the courses of the newest state that has as many schedulers."""
+        own = self.courses
+        for state in reversed(states):
+            if courses := Courses.read(state, own.count, own.job_steps):
+                self.courses = courses
+                self.plateaus.adopt(state.plateau_rate)
+                self.follows = True
+                return
+
+    def set_job_steps(self, steps: float, states: Sequence[LoopState]) -> None:
+        """Note the job's length. If it changes, the node has seen its steps under wrong numbers."""
+        courses = self.courses
+        has_changed = courses.job_steps not in (0, steps)
+        courses.job_steps = steps
+        if has_changed:
+            courses.steps.forget()
+            self._states_read = ()
+            self._adopt(states if self.follows else ())
 
     def needs_epoch_before(self, states: Sequence[LoopState]) -> bool:
         """Whether a late node with the run's ``states`` cannot tell what an epoch's end does."""
@@ -319,183 +261,190 @@ class Schedulers:
         return self.has_foreign or (any(is_open) and 0 in states[-1].paces)
 
     def described_in(self, state: LoopState) -> LoopState:
-        """Return ``state`` with the courses, for ``adopt``."""
-        courses = self._courses
-        if not self.knows_paces:
-            return state
-        return replace(
-            state,
-            paces=tuple(course.pace for course in courses),
-            offsets=tuple(course.offset for course in courses),
-            shifts=tuple(round(course.shift) for course in courses),
-            epoch_paces=tuple(course.epoch_pace for course in courses if self._knows_epoch_paces),
-            order=tuple(self._order),
-            last_turn=round(self._last_turn),
-            plateau_rate=self.plateaus.lowered_rate(),
-        )
+        """Return ``state`` with what another node needs to place its schedulers."""
+        return self.courses.described_in(replace(state, plateau_rate=self.plateaus.lowered_rate()))
 
-    @property
-    def is_undecided(self) -> bool:
-        """Whether the script's last step has departed from a pace."""
-        return any(course.undecided_since is not None for course in self._courses)
+    # Following the script
 
-    def expects(self, moves: tuple[int, ...] | None) -> bool:
-        """Whether a step with these ``moves`` changes nothing that ``described_in`` reports."""
-        if self.plateaus.has_lowered_again():
-            return False
-        return moves == tuple(course.pace for course in self._courses) and not self.is_undecided
+    def note_step(self, after: Moment, *, is_whole: bool) -> bool:
+        """Record the script's calls in the step that has led to ``after``.
 
-    def set_job_steps(self, steps: float) -> None:
-        """Convert the courses to a job of this many steps, as for another batch size."""
-        if self._job_steps not in (0, steps):
-            factor = steps / self._job_steps
-            self._stretch *= factor
-            self._last_turn *= factor
-            self._run_turn *= factor
-            for course in self._courses:
-                course.stretch(factor)
-        self._job_steps = steps
-
-    def note_step(self, moves: tuple[int, ...], steps: int, epochs: int, *, is_sure: bool) -> bool:
-        """Follow the ``moves`` of an ordinary step, the last of these ``steps``.
-
-        Unless the node ``is_sure`` of the size of a step, another pace corrects the earlier one.
-        Returns whether the step before had a lone call, which no pace can stand for.
+        Returns whether the step before had a lone call, which the session cannot repeat.
         """
-        if self._has_adopted(steps):
-            return False
-        had_lone_call = False
-        is_sure &= self._stretch == 1
-        for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
-            if not self.knows_paces and (move or not course.pace):
-                self._assume(course, move)
-            elif course.pace and move > 0 and not is_sure:
-                course.correct_pace(move)
-            else:
-                if course.pace:  # it may stem from a gap with skipped steps in it
-                    course.correct_pace(max(round(course.pace / max(self._stretch, 1)), 1))
-                if move and not course.pace:
-                    self._begin_turn(index)
-                if course.undecided_since is None and move != course.pace:
-                    self._last_turn = steps
-                had_lone_call |= course.has_begun_turn and not move
-                course.note_step(move, steps, epochs)
-        self.knows_paces = True
-        self._stretch = 1.0
+        step = max(after.steps - 1, 0)
+        had_lone_call = self.courses.note_step(
+            step, self.take_moves(), is_whole=is_whole, has_gaps=self.follows
+        )
+        if not self.follows:
+            self.courses.pass_through(list(map(round, self._before)), *after)
         return had_lone_call
 
-    def note_odd_step(self, moves: tuple[int, ...]) -> None:
-        """Note the ``moves`` of a step of unusual size, if nothing better is known."""
-        for course, move in zip(self._courses, moves, strict=True):
-            if not self.knows_paces:  # the script may have moved it in skipped steps too
-                self._assume(course, min(move, 1))
+    def note_skipped_step(self, after: Moment) -> None:
+        """Record the calls in a step that a ``GradScaler`` has skipped, if it has had any."""
+        if self.positions() != self._before:
+            self.note_step(after, is_whole=True)
+            self._has_replaced_moves = True
 
-    def _assume(self, course: Course, pace: int) -> None:
-        """Take it that the script has had this ``pace`` since the job's start."""
-        course.correct_pace(pace)
-        if pace or not self._knows_epoch_paces:
-            course.correct_epoch_pace(int(not pace))
+    def note_epochs(self, first: int, stop: int) -> None:
+        """Record the script's calls between its passes in the epochs ``first`` and ``stop``."""
+        is_unsure = not self.courses.is_known  # the calls may be those of skipped steps
+        moves = [
+            1 if move > 0 and (is_unsure or move == stop - first) else move  # as in ``step(epoch)``
+            for move in self.take_moves()
+        ]
+        self.courses.note_epoch(first, moves, has_gaps=self.follows)
 
-    def note_epochs(self, moves: tuple[int, ...], first: int, stop: int, steps: int) -> None:
-        """Follow the ``moves`` that the script has made between its passes in two epochs.
-
-        The ``first`` of them ends after this many ``steps``.
-        """
-        if self._knows_epoch_paces and self._has_adopted(steps):
-            return
-        for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
-            if course.pace or course.undecided_since is not None:
-                continue  # the move belongs to a step after the pass
-            is_by_number = move == stop - first  # ``step`` may get the epoch's number
-            pace = max(move, 0) if self.knows_paces and not is_by_number else int(move > 0)
-            if pace and not course.epoch_pace:
-                self._begin_turn(index)
-                course.note_epoch_turn()
-            if pace != course.epoch_pace:
-                self._last_turn = max(self._last_turn, steps)
-            course.change_epoch_pace(pace, first)
-        self._knows_epoch_paces = True
-
-    def _has_adopted(self, steps: int) -> bool:
-        """Whether the run's courses include what the script does after this many steps."""
-        return 0 < steps <= round(self._run_turn)
-
-    @property
-    def have_stopped(self) -> bool:
-        """Whether the script has stepped one in each step for a while, and no longer does."""
-        return any(course.shift > 0 and not course.pace for course in self._courses)
-
-    @property
-    def has_lone_epochs(self) -> bool:
-        """Whether the script steps a scheduler after some epochs, again and again."""
-        return any(course.epoch_turns > 1 for course in self._courses)
-
-    def _begin_turn(self, index: int) -> None:
-        self._order.remove(index)
-        self._order.append(index)
-
-    def measure_offsets(self, steps: int, epochs: int) -> None:
-        """Note that the schedulers are where they belong after this many steps and epochs."""
-        for course, position in zip(self._courses, self.positions(), strict=True):
-            course.pass_through(position, steps, epochs)
+    # Placing
 
     def begin_to_follow(self) -> None:
         """From now on, place the schedulers in each step."""
         self.follows = True
 
-    def follow(self, steps: int, epochs: int, *, is_sure: bool, may_repeat: bool) -> None:
+    def follow(
+        self, now: Moment, states: Sequence[LoopState], *, is_sure: bool, may_repeat: bool
+    ) -> None:
         """Place the schedulers for the next step, and keep a state that they may have to return to.
 
         Until the node ``is_sure`` of its steps, that is the state before it first placed them.
+        ``states`` are the other nodes' records of their loops.
         """
+        if not (self.follows and (is_sure or self._before_steps)):
+            self._before_steps.append(self._state())
         if not self.follows:
-            self._save()
             return
-        if not is_sure and self._saved is None:
-            self._save()
-        is_ahead = self._place(steps, epochs)
+        self._has_replaced_moves = self.have_moved()
+        self._read(states, now)
+        is_ahead = self._place(now)
         self.plateaus.catch_up()
-        if is_sure and (is_ahead or may_repeat or self._has_adopted(steps + 1)):
-            self._save()
+        is_recorded = now.steps < self.courses.steps.stop  # and its calls are in the offsets
+        if is_sure and (is_ahead or may_repeat or is_recorded):
+            self._before_steps.append(self._state())
         elif is_sure:
-            self._saved = None
+            self._before_steps.clear()
 
-    def _place(self, steps: int, epochs: int) -> bool:
+    def _read(self, states: Sequence[LoopState], now: Moment) -> None:
+        """Take what the other nodes have seen in the steps and epochs that this one has skipped."""
+        if not self.courses.is_known:
+            self._adopt(states)
+        courses = self.courses
+        if states == self._states_read and now.steps <= courses.steps.stop:
+            return
+        self._states_read = states
+        for state in states:
+            if other := Courses.read(state, courses.count, courses.job_steps):
+                courses.fill(other, *now)
+
+    def _targets(self, now: Moment) -> list[int]:
+        """Return the positions at which the schedulers belong.
+
+        A ``OneCycleLR`` keeps room for one more step, since it raises beyond its end.
+        """
+        courses = self.courses
+        targets = courses.positions(*now)
+        for index, scheduler in enumerate(self._counting):
+            if (end := self._unseen_warmup_end(index, targets[index], now)) is not None:
+                targets[index] = end
+            if isinstance(scheduler, OneCycleLR):
+                room = max(courses.steps.paces[index], 1)
+                targets[index] = min(targets[index], scheduler.total_steps - room)
+        return [max(target, 0) for target in targets]
+
+    def _unseen_warmup_end(self, index: int, target: int, now: Moment) -> int | None:
+        """Return where a warmup has ended, if no node has seen that; else None.
+
+        Of the positions that are possible, it is the one closest to the base rate.
+        """
+        steps, epochs = self.courses.steps, self.courses.epochs
+        doubtful = steps.doubtful_calls(index, now.steps) + epochs.doubtful_calls(index, now.epochs)
+        if doubtful:
+            end = self._warmup_end(index, target)
+            return None if end is None else max(end, target - doubtful)
+        is_called = steps.paces[index] or (epochs.phases and epochs.paces[index])
+        if is_called or not (steps.phases and steps.phases[0].first):
+            return None
+        end = self._warmup_end(index, steps.phases[0].first)  # it may be over before any record
+        may_count_epochs = not epochs.phases and (end or 0) <= self._job_epochs
+        return None if may_count_epochs else end
+
+    def _warmup_end(self, index: int, most: int) -> int | None:
+        """Return the position up to ``most`` at which a scheduler has risen to its base rate."""
+        scheduler = self._counting[index]
+        if self._first is None or not isinstance(scheduler, LRScheduler):
+            return None
+        if (index, most) not in self._warmup_ends:
+            present = self._state()
+            self._restore(self._first)
+            self._warmup_ends[index, most] = _rise_to_base_rate(scheduler, most)
+            self._restore(present)
+        return self._warmup_ends[index, most]
+
+    def _place(self, now: Moment) -> bool:
         """Bring the schedulers to their positions. Return whether one is still ahead of that.
 
-        Most schedulers cannot go back, except to the state that was saved. A ``OneCycleLR``
-        keeps room for one more step, since it raises beyond its end.
+        Most schedulers cannot go back, except to a state that was saved.
         """
-        self._has_replaced_moves = self.have_moved()
-        targets = []
-        for scheduler, course in zip(self._counting, self._courses, strict=True):
-            target = course.at(steps, epochs)
-            if isinstance(scheduler, OneCycleLR):
-                target = min(target, scheduler.total_steps - max(course.pace, 1))
-            targets.append(max(target, 0))
-        if self.positions() == targets:
-            self._before = targets
-            return False
-        saved = self._saved
-        if saved and any(map(operator.gt, self.positions(), map(max, targets, saved.positions))):
-            self._restore(saved)
-        for index in self._order:
-            scheduler = self._counting[index]
-            if position_of(scheduler) != targets[index]:
-                move_to(scheduler, targets[index], scheduler.step)
+        targets = self._targets(now)
+        if self.positions() != targets:
+            self._go_back(targets)
+            for index in sorted(range(len(targets)), key=lambda each: self._turn(each, now)):
+                scheduler = self._counting[index]
+                if position_of(scheduler) != targets[index]:
+                    move_to(scheduler, targets[index], scheduler.step)
         self._before = self.positions()
         return self._before != targets
 
+    def _go_back(self, targets: list[int]) -> None:
+        """Restore a state from which the schedulers can go forward to their ``targets``."""
+        positions = self.positions()
+        is_off = map(operator.ne, positions, targets)
+        wrong = list(map(operator.and_, is_off, self.courses.resting))
+        first = self._first
+        is_missed = map(operator.eq, positions, first.positions) if first else ()
+        is_behind = map(operator.lt, positions, targets)
+        if any(map(all, zip(wrong, is_missed, is_behind, strict=False))):
+            state = first  # a turn that the node has missed goes before those that it has made
+        elif all(map(operator.le, positions, targets)):
+            self._before_skips.append(self._state())
+            return
+        else:
+            state = self._state_before(targets, [*self._before_skips] if any(wrong) else [])
+        if state is not None and state.positions != positions:
+            self.plateaus.adopt(self.plateaus.lowered_rate())
+            self._restore(state)
+
+    def _state_before(self, targets: list[int], earlier: list[_Saved]) -> _Saved | None:
+        """Return the newest state that is not past the ``targets``, or else one that is closer."""
+        for state in reversed([*earlier, *self._before_steps]):
+            if all(map(operator.le, state.positions, targets)):
+                return state
+        closer = (
+            state
+            for state in self._before_steps
+            if any(map(operator.gt, self.positions(), map(max, targets, state.positions)))
+        )
+        return next(closer, None)
+
+    def _turn(self, index: int, now: Moment) -> float:
+        """Order them as the script does, since most change the rate that another has set."""
+        first = self.courses.first_call(index, self.courses.job_steps / (self._job_epochs or 1))
+        target = self.courses.positions(*now)[index]
+        is_unseen = first == math.inf or self._unseen_warmup_end(index, target, now) is not None
+        return -1 if is_unseen else first
+
     def place_at_end(self, steps: int) -> None:
         """Move the schedulers that count steps on to the job's end, for a last checkpoint."""
-        for scheduler, course in zip(self._counting, self._courses, strict=True):
-            target = min(course.at(steps, 0), getattr(scheduler, "total_steps", math.inf))
-            if course.pace and position_of(scheduler) < target:
-                move_to(scheduler, int(target), scheduler.step)
+        course = self.courses.steps
+        targets = self.courses.positions(steps, 0)
+        for scheduler, target, is_called in zip(
+            self._counting, targets, course.called, strict=True
+        ):
+            end = min(target, getattr(scheduler, "total_steps", target))
+            if is_called and position_of(scheduler) < end:
+                move_to(scheduler, end, scheduler.step)
 
-    def _save(self) -> None:
+    def _state(self) -> _Saved:
         groups = [group for each in self._counting for group in each.optimizer.param_groups]
-        self._saved = _Saved(
+        return _Saved(
             positions=self.positions(),
             states=[copy.copy(scheduler.state_dict()) for scheduler in self._counting],
             groups=[(group, _settings_of(group)) for group in groups],
@@ -513,10 +462,24 @@ class Schedulers:
 
     def clear(self) -> None:
         """Drop the schedulers, and with them their optimizers."""
-        for held in (self.all, self._counting, self._positions, self._courses, self._order):
-            held.clear()
+        self.all.clear()
+        self._counting.clear()
+        self._before.clear()
+        self.courses = Courses(0)
         self.plateaus = Plateaus([])
-        self._saved = None
+        self._first = None
+        self._before_steps.clear()
+        self._before_skips.clear()
+
+
+def _rise_to_base_rate(scheduler: LRScheduler, most: int) -> int | None:
+    """Step a warmup until it has its base rate, and return that position; None if it is none."""
+    base = float(scheduler.optimizer.param_groups[0].get("initial_lr", 0)) * (1 - 1e-6)
+    rate = first = float(scheduler.get_last_lr()[0])
+    while first <= rate < base and scheduler.last_epoch < most:
+        move_to(scheduler, scheduler.last_epoch + 1, scheduler.step)
+        rate = float(scheduler.get_last_lr()[0])
+    return scheduler.last_epoch if first < base <= rate else None
 
 
 def _settings_of(group: dict[str, Any]) -> dict[str, Any]:

@@ -70,6 +70,12 @@ class StepPattern:
         """Whether the accumulation is more than a guess."""
         return self.is_stated or self._smallest > 0
 
+    def adopt(self) -> bool:
+        """Return whether the caller must give the timeline its first likely accumulation."""
+        is_lacking = not (self.is_known or self.is_adopted)
+        self.is_adopted |= is_lacking
+        return is_lacking
+
     def fitted(self, timeline: Timeline, position: int, *, has_epochs: bool) -> Timeline:
         """Return the timeline that agrees with a step at ``position``. It may be called again."""
         gap = self.gap
@@ -89,7 +95,8 @@ class StepPattern:
             # Otherwise the first step number may have been in the middle of a step.
             self._measured = self._without_left_over()
             self._smallest = _smallest_common(self._gaps + Counter([self._measured]))
-        if not (self.is_adopted and not self.steps and gap % accumulation == 0):
+        fits = not (gap % accumulation and self.open % accumulation)
+        if not (self.is_adopted and not self.steps and fits):
             accumulation = self._smallest or accumulation
         if accumulation < self._carried_at:  # that gap had skipped steps in it
             self._carried_at = 0

@@ -31,6 +31,8 @@ class TrainingPass:
         """Whether the script has read the pass to its end."""
         self.is_shortened = clock.position > clock.timeline.start_of(clock.epoch)
         """Whether other nodes have trained on a part of the epoch."""
+        if self.is_shortened:
+            self._skip_dropped_batch()
         self.is_missed = clock.is_over or clock.end <= clock.position
         """Whether the epoch has nothing left for this node to train on."""
         self.is_last = clock.end == clock.timeline.stop
@@ -182,8 +184,17 @@ class TrainingPass:
             # The script could not tell that its last step is a partial one, so nobody makes it.
             clock.credit(0 if clock.is_shared else clock.end - clock.position)
             clock.skip_to(clock.end)
-        elif clock.is_shared and clock.end - clock.position == clock.timeline.dropped:
-            clock.skip_to(clock.end)  # the node that gets the short batch counts it
+        elif not clock.pending or clock.end - clock.position == clock.timeline.dropped:
+            self._skip_dropped_batch()
+
+    def _skip_dropped_batch(self) -> None:
+        """End the epoch if it has no step left but for the short batch, which one node gets."""
+        clock = self.clock
+        timeline = clock.timeline
+        left = clock.end - clock.position - timeline.dropped
+        has_room = left >= (timeline.accumulation if self.is_shortened else 1)
+        if clock.is_shared and timeline.dropped and not has_room:
+            clock.skip_to(clock.end)
 
     def close(self) -> bool:
         """Take back the batches that the script has not trained on. Returns ``has_trained``."""
