@@ -193,6 +193,10 @@ class Update(NamedTuple):
     """Those of them that were the last of a pass."""
     tries: int
     """The steps that this process has made or skipped before it."""
+    knows_drop: bool
+    """Whether the node had met the short batch, or had heard of it."""
+    has_records: bool
+    """Whether the run had shown the node how a script calls its schedulers."""
 
 
 class Handover(Exception):
@@ -476,7 +480,12 @@ class Process:
         step = self.session.global_step
         skips = self.skips, self.last_skips, self.tries
         overflows = self.tries in habits.overflows
-        has_rate = isinstance(self.session, NoSession) or not self.session._loop.is_idle
+        clock = None if isinstance(self.session, NoSession) else self.session._loop.clock
+        has_rate = clock is None or not clock.is_idle
+        known = (
+            clock is None or bool(clock.timeline.dropped),
+            clock is None or any(state.phases for state in clock.run_state.loops),
+        )
         if overflows:
             self.model.bias.grad.fill_(math.inf)
         if habits.schedule == "by hand":
@@ -487,7 +496,7 @@ class Process:
                 rate = optimizer.param_groups[0]["lr"]
                 if rate and habits.has_defaults:  # without the run's factor
                     rate = optimizer.state_dict()["param_groups"][0]["lr"]
-                self.updates.append(Update(self.epoch, step, repeat, rate, *skips))
+                self.updates.append(Update(self.epoch, step, repeat, rate, *skips, *known))
 
             with self.optimizer.register_step_pre_hook(note):  # it runs after the session's
                 self.scaler.step(self.optimizer)

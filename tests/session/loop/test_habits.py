@@ -4,7 +4,6 @@
 compares the learning rate at each global step, the examples trained on, and the saved models.
 """
 
-import math
 import threading
 import time
 from collections import Counter
@@ -16,7 +15,7 @@ from itertools import pairwise
 import pytest
 import torch
 from hypothesis import given, settings
-from tests.session.loop.habits import EPOCH_TURN, Habits, Handover, Process, all_habits
+from tests.session.loop.habits import EPOCH_TURN, TURN, Habits, Handover, Process, all_habits
 
 import gradientmail as gm
 from gradientmail.session.session import worker_of
@@ -90,22 +89,37 @@ def unevenness(habits, processes):
     return max(visits) - min(visits) - dropped
 
 
-def drift(habits, process):
-    """By how many steps a node may be off, if the script leaves each pass at a short batch.
+def drift(habits, process, update=None):
+    """By how many steps a node may be ahead, if the script leaves each pass at a short batch.
 
-    That batch goes to one node, at any point of its pass, and the others hear of it later.
+    That batch goes to one node. Until another hears of it, it counts it as a step of each epoch.
     """
-    return habits.epochs if habits.has_short_batch and process.has_company else 0
+    update = update or (process.updates[-1] if process.updates else None)
+    is_unaware = habits.has_short_batch and process.has_company and update and not update.knows_drop
+    return update.epoch + 1 if is_unaware else 0
+
+
+def lateness(process, processes, unit, turn):
+    """By how many steps or epochs a node may have a turn late: those that it has skipped there.
+
+    A node that has started after the turn may have it from any other.
+    """
+    made = [[getattr(update, unit) for update in trained(each)] for each in processes]
+    own = made[processes.index(process)]
+    witnesses = [own] if min(own, default=turn) < turn else made
+    return (
+        max(min((each for each in seen if each >= turn), default=turn) for seen in witnesses) - turn
+    )
 
 
 # What holds for each node
 
 
-def check_node(habits, process, unseen):
+def check_node(habits, process, processes):
     everything = list(range(habits.examples))
     assert all(seen == everything for seen in process.evaluations), "an evaluation is partial"
     check_cautions(habits, process)
-    check_rates(habits, process, unseen)
+    check_rates(habits, process, processes)
 
 
 def check_cautions(habits, process):
@@ -119,11 +133,8 @@ def check_cautions(habits, process):
     assert all(map(expected.get, subjects)), f"a correct port is warned: {subjects}"
 
 
-def check_rates(habits, process, unseen):
-    """Each update has the rate that the plain script has at its global step, and in its epoch.
-
-    Schedulers that take turns may do so late, by the steps in a row that were ``unseen`` by it.
-    """
+def check_rates(habits, process, processes):
+    """Each update has the rate that the plain script has at its global step, and in its epoch."""
     plain = plain_run(replace(habits, overflows=(), missed_calls=(), stop="never"))
     planned = {(update.step, update.repeat): update for update in plain.updates}
     restored = process.restored or {"schedule": 0, "epochs": 0}
@@ -140,25 +151,31 @@ def check_rates(habits, process, unseen):
             for late in range(late_epochs + 1):
                 yield theirs.rate * epoch_factor(max(epoch - late, 0)) / epoch_factor(theirs.epoch)
 
-    late_epochs = math.ceil(unseen / habits.epoch_steps) if habits.schedule == "epoch turns" else 0
+    has_turns = habits.schedule == "turns"
+    late_steps = has_turns * lateness(process, processes, "step", TURN)
+    has_epoch_turns = habits.schedule == "epoch turns"
+    late_epochs = has_epoch_turns * lateness(process, processes, "epoch", EPOCH_TURN)
     ahead = min(restored["schedule"], habits.steps - 1)
     updates = [update for update in trained(process) if is_step_known(habits, process, update)]
-    steps = [update.step for update in updates if not update.repeat]
+    firsts = [update for update in updates if not update.repeat]
     # At the job's end, a node repeats its last step for those that the run lacks.
-    before_end = [step for step in steps if step < habits.steps - 2]
-    off = drift(habits, process)
-    grows = all(new + off > old for old, new in pairwise(before_end))
-    assert grows, f"the global step does not grow: {steps}"
+    before_end = [update for update in firsts if update.step < habits.steps - 2]
+    grows = (new.step + drift(habits, process, old) > old.step for old, new in pairwise(before_end))
+    assert all(grows), f"the global step does not grow: {[update.step for update in firsts]}"
+    reached = 0
     for update in updates:
         # A scheduler may be left alone in a skipped step, on this node or on the one before it.
-        held = len(habits.left_out_calls) * (1 + process.is_late)
-        if habits.schedule == "turns" or habits.missed_calls:
-            held += unseen
+        held = len(habits.left_out_calls) * (1 + process.is_late) + late_steps
         # A pass that is left right after a skipped step seems not to have used its last batch.
         hidden = update.last_skips if habits.is_capped else 0
+        # Without a record, a node that starts after the turn takes the decay to run from step 0.
+        early = TURN * (has_turns and updates[0].step >= TURN and not update.has_records)
+        off = drift(habits, process, update)
+        if off:  # a scheduler that was ahead waits
+            reached = update.step
         if update.step + hidden < habits.steps:
-            last = min(update.step + hidden + off, habits.steps - 1)
-            near = range(max(update.step - held - off, 0), last + 1)
+            last = min(max(update.step + hidden + early, reached), habits.steps - 1)
+            near = range(max(update.step - held, 0), last + 1)
             expected = [rate for step in near for rate in rates_at(step, update)]
             assert update.rate in map(pytest.approx, expected), f"rate: {update}, not {expected}"
         else:  # nodes cannot foresee the script's own limits
@@ -181,14 +198,12 @@ def is_step_known(habits, process, update):
 # What holds for the run
 
 
-def check_run(habits, store, processes, *, fewer, more, unseen=0):
+def check_run(habits, store, processes, *, fewer, more):
     """All nodes together make the plain script's steps, or this many ``fewer`` or ``more``."""
     for process in processes:
-        check_node(habits, process, unseen)
+        check_node(habits, process, processes)
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - plain_run(habits).steps
-        more += drift(habits, processes[-1])
-        fewer += drift(habits, processes[-1])
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
     for process in processes:
         is_open = habits.may_leave_run_open and process.session.progress < 1
@@ -286,8 +301,7 @@ def check_in_turn(habits):
         more += 2 * habits.epoch_steps
         if first.epochs == [0, 1] and habits.epochs == 2 and not habits.crashes:
             fewer += habits.epoch_steps  # with the cap still unknown, its ``break`` looks like one
-    unseen = first.skips + second.skips  # a step that a scaler skips shows no turn
-    check_run(habits, store, [first, second], fewer=fewer, more=more, unseen=unseen)
+    check_run(habits, store, [first, second], fewer=fewer, more=more)
     check_last_step(habits, second)
     gaps = [habits.crashes, habits.is_capped, first.skips, second.skips, not habits.has_epochs]
     most = 1 + sum(map(bool, gaps)) * (1 + habits.shuffles)
@@ -350,9 +364,10 @@ def check_together(habits, *, is_late=False):
     lag = habits.nodes * (SYNC_EVERY + 1)
     more = lag + habits.nodes * len(habits.overflows)
     # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.
-    has_rest = habits.batches % habits.accumulation > 0
+    loader_lengths = habits.batches, habits.batches + habits.has_short_batch
+    has_rest = any(length % habits.accumulation for length in loader_lengths)
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
-    check_run(habits, store, processes, fewer=fewer, more=more, unseen=more)
+    check_run(habits, store, processes, fewer=fewer, more=more)
     for process in processes:  # one may end the run before the others have seen its last steps
         if habits.accumulation == 1 or habits.steps > 2 * habits.nodes:  # else it is never learned
             check_last_step(habits, process, fewer=fewer + lag)
