@@ -6,7 +6,8 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.rate_watch import RateWatch
-from gradientmail.session.loop.schedulers import Schedulers, move_to
+from gradientmail.session.loop.schedulers import move_to
+from gradientmail.session.loop.script_schedulers import Schedulers
 
 
 @pytest.mark.parametrize("is_by_hand", [False, True])

@@ -43,6 +43,14 @@ class Course:
         """The calls that no phase stands for."""
         self._are_paces_confirmed = False
 
+    @classmethod
+    def of_each_unit(cls, position: int) -> Self:
+        """Return the course of one scheduler at ``position``, which is called once in each unit."""
+        course = cls(1, lasting=2)
+        course.paces = [1]
+        course.offsets = [position]
+        return course
+
     @property
     def stop(self) -> int:
         """The number of units up to the last one that was seen."""
@@ -52,6 +60,11 @@ class Course:
     def called(self) -> tuple[bool, ...]:
         """Which schedulers the script has called in the last unit."""
         return self.phases[-1].called if self.phases else tuple(map(bool, self.paces))
+
+    @property
+    def last_moves(self) -> list[int]:
+        """How far a unit like the last one moves each scheduler."""
+        return list(map(operator.mul, self.paces, self.called))
 
     def is_lasting(self, phase: Phase) -> bool:
         """Whether the phase is more than an exception."""
@@ -173,7 +186,7 @@ class Course:
 
     def forget(self) -> None:
         """Keep only the paces of the last unit, and take them for a guess."""
-        self.paces = [pace * each for pace, each in zip(self.paces, self.called, strict=True)]
+        self.paces = self.last_moves
         self.phases = []
         self.offsets = [0] * len(self.paces)
         self._are_paces_confirmed = False

@@ -7,9 +7,12 @@ unless the script computes it from the run's step. A script states that with ``m
 from collections.abc import Callable
 from typing import Any
 
+from torch.optim.lr_scheduler import ChainedScheduler, SequentialLR
+from torch.optim.swa_utils import SWALR
+
 from gradientmail.events import LoopCaution
 from gradientmail.session.loop import cautions
-from gradientmail.session.loop.schedulers import Schedulers
+from gradientmail.session.loop.script_schedulers import Schedulers
 
 
 class RateWatch:
@@ -35,6 +38,8 @@ class RateWatch:
     def before_step(self, optimizer: Any, *, is_idle: bool) -> None:
         """Warn if the script has changed the rate since the last step in a way of its own."""
         key = id(optimizer)
+        if _has_unknown_swa(optimizer, self._schedulers.all):  # its turn may be hours away
+            self._warn(cautions.UNKNOWN_SWA, True)
         rate = _rate_of(optimizer)
         positions = self._schedulers.positions()
         last_rate, last_positions = self._last.get(key, (rate, positions))
@@ -62,6 +67,13 @@ def _rate_of(optimizer: Any) -> float | None:
     """Return the learning rate, unless it is a tensor: reading that would wait for its device."""
     rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
     return rate if isinstance(rate, (float, int)) else None
+
+
+def _has_unknown_swa(optimizer: Any, schedulers: list[Any]) -> bool:
+    """Whether a ``SWALR`` has added its ``swa_lr``, and none of the ``schedulers`` can be it."""
+    if not any("swa_lr" in group for group in optimizer.param_groups[:1]):
+        return False
+    return not any(isinstance(each, SWALR | SequentialLR | ChainedScheduler) for each in schedulers)
 
 
 def _has_scheduler(optimizer: Any) -> bool:

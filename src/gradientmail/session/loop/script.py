@@ -15,7 +15,7 @@ from gradientmail.exchange.jobs import Settings
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener
 from gradientmail.session.loop.rates import kind_of
-from gradientmail.session.loop.schedulers import Schedulers
+from gradientmail.session.loop.script_schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
 
 STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
