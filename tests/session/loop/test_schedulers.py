@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import (
     LambdaLR,
     LinearLR,
     MultiStepLR,
+    OneCycleLR,
     ReduceLROnPlateau,
 )
 from torch.optim.swa_utils import SWALR
@@ -350,8 +351,14 @@ def made_in_each_epoch(optimizer):
     return made[:1], lambda *_: made[-1:], after_epoch
 
 
+def unlisted_swa(optimizer):
+    (_, decay), *calls = swa(optimizer)
+    return [decay], *calls
+
+
 @pytest.mark.parametrize(
-    ("habit", "advice"), [(now_and_then, "StepLR"), (made_in_each_epoch, "before the session")]
+    ("habit", "advice"),
+    [(now_and_then, "StepLR"), (made_in_each_epoch, "add_scheduler"), (unlisted_swa, "SWALR")],
 )
 def test_a_newcomer_is_refused_if_the_session_cannot_repeat_the_scripts_calls(habit, advice):
     def train(job, session, meet):
@@ -367,6 +374,71 @@ def test_a_newcomer_is_refused_if_the_session_cannot_repeat_the_scripts_calls(ha
     results = together(train, *jobs, scheduler=lambda job: job.schedulers, algorithm=run)
     assert set(results) == {None, True}
     assert all(job.cautions() for job in jobs)
+    if habit is unlisted_swa:  # long before its turn
+        assert min(len(job.rates) for job in jobs) == 1
+
+
+class MakesSchedulers(Job):
+    """Makes a scheduler in each epoch, or a warmup in the first as in torchvision's detection."""
+
+    def __init__(self, kind):
+        listed = MultiStepLR if kind == "warmup" else None
+        super().__init__(lambda _: ([], None, None))
+        self.kind = kind
+        self.schedulers = [listed(self.optimizer, [3, 6])] if listed else []
+
+    def made_for(self, epoch):
+        if self.kind == "warmup":
+            return [] if epoch else [LinearLR(self.optimizer, 0.001, total_iters=11)]
+        if self.kind == "one cycle":
+            return [OneCycleLR(self.optimizer, 0.02 / (1 + epoch), 12)]
+        self.optimizer.param_groups[0]["lr"] = 0.01
+        return [CosineAnnealingLR(self.optimizer, 12)]
+
+    def train(self, session=None, meet=lambda: None, stop=None):
+        loader = session.shard(self.loader) if session else self.loader
+        for epoch in session.epochs(EPOCHS) if session else range(EPOCHS):
+            meet()
+            made = self.made_for(epoch)
+            for scheduler in made if session else ():
+                assert session.add_scheduler(scheduler) is scheduler
+            for rows in loader:
+                self.step(rows)
+                step = session.global_step if session else len(self.rates)
+                if self.rates[-1]:
+                    self.used[epoch, step] = self.rates[-1]
+                for scheduler in made:
+                    scheduler.step()
+                if step == stop:
+                    return self.used
+            for scheduler in self.schedulers:
+                scheduler.step()
+        return self.used
+
+
+@pytest.mark.parametrize("nodes", ["together", 7, 30])
+@pytest.mark.parametrize("kind", ["warmup", "cosine", "one cycle"])
+@pytest.mark.each_value
+def test_a_scheduler_that_is_made_for_one_epoch_has_one_machines_rates(kind, nodes):
+    plain = MakesSchedulers(kind).train()
+    jobs = MakesSchedulers(kind), MakesSchedulers(kind)
+    if nodes == "together":
+        together(MakesSchedulers.train, *jobs, scheduler=lambda job: job.schedulers)
+    else:
+        store = gm.MemoryMailbox()
+        for job, stop in zip(jobs, (nodes, None), strict=True):
+            with job.session(store, scheduler=job.schedulers, algorithm=AS_THEY_ARE) as session:
+                job.train(session, stop=stop)
+    for job in jobs:
+        assert 6 < len(job.used) < 90
+        assert job.used == pytest.approx({key: plain[key] for key in job.used})
+    assert jobs[1].cautions() == []
+
+
+def test_a_scheduler_can_be_added_only_in_an_epoch():
+    script = Script()
+    with script.session(gm.MemoryMailbox()) as session, pytest.raises(RuntimeError, match="epochs"):
+        session.add_scheduler(script.scheduler)
 
 
 def test_a_scheduler_may_be_stepped_at_a_stated_interval():
