@@ -37,23 +37,23 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
     clock = loop.clock
     if clock is None:
         clock = loop.start_clock(data)
-        shift_seeds(clock.run_state)
+        shift_seeds(clock.run.state)
     if intervals is None and not clock.is_over:
-        clock.note_habit(cautions.UNSTATED_NUMBERS)
+        clock.habits.note(cautions.UNSTATED_NUMBERS)
     loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
-    clock.refresh()
+    clock.run.refresh()
     last = clock.timeline.stop - 1
     has_missed_none = clock.position - clock.timeline.origin < min(intervals or [0])
     while clock.position <= last or clock.goes_on():
-        if clock.is_over and not clock.is_ended:
+        if clock.is_over and not clock.run.is_ended:
             clock.skip_to(last)
-        step = last if clock.is_ended else clock.position
-        if clock.run_state.is_interrupted:
+        step = last if clock.run.is_ended else clock.position
+        if clock.run.state.is_interrupted:
             if not loop.lifecycle.has_block:  # otherwise the script may first save a checkpoint
                 loop.leave()
             return
-        is_final = step == last and (clock.is_shared or clock.is_over)
+        is_final = step == last and (clock.run.is_shared or clock.is_over)
         if is_final and clock.goes_on() and last:
             continue
         clock.begin_iteration()
@@ -69,7 +69,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
             return
         clock.end_iteration(_next_required(step + 1, last, intervals or ()))
         is_stated = step == _next_required(step, last, intervals or ())
-        clock.note_stated_step(is_stated=is_stated and has_missed_none)
+        clock.habits.note_stated_step(is_stated=is_stated and has_missed_none)
         if is_final:
             break
     loop.finish()

@@ -85,7 +85,7 @@ class TrainingPass:
         clock = self.clock
         if self.iterations >= self.batches:
             return True
-        is_at_end = self.is_missed or clock.position >= clock.end or clock.run_state.is_finished
+        is_at_end = self.is_missed or clock.position >= clock.end or clock.run.state.is_finished
         if self._ends_by_data and self.steps and not (clock.pending or self.is_missed):
             is_at_end = self._is_data_at_end(is_at_end)
         if not is_at_end:
@@ -99,7 +99,7 @@ class TrainingPass:
         """Whether the node's next batch belongs to a later epoch. The position follows that."""
         clock = self.clock
         lead = self.reader.epochs_ahead()
-        if lead is None or clock.run_state.is_finished:
+        if lead is None or clock.run.state.is_finished:
             return is_at_end
         if lead and not is_at_end:
             self.is_shortened = True
@@ -147,7 +147,9 @@ class TrainingPass:
     @property
     def would_drop_batch(self) -> bool:
         """Whether the script would leave at the batch just drawn, perhaps long before the end."""
-        return bool(self.clock.timeline.dropped) and self.clock.is_shared and self.may_drop_batch
+        return (
+            bool(self.clock.timeline.dropped) and self.clock.run.is_shared and self.may_drop_batch
+        )
 
     @property
     def may_drop_batch(self) -> bool:
@@ -182,7 +184,7 @@ class TrainingPass:
         is_partial = 0 < clock.end - clock.position < clock.timeline.accumulation
         if has_stepped and self.is_shortened and is_partial and not self.is_missed:
             # The script could not tell that its last step is a partial one, so nobody makes it.
-            clock.credit(0 if clock.is_shared else clock.end - clock.position)
+            clock.credit(0 if clock.run.is_shared else clock.end - clock.position)
             clock.skip_to(clock.end)
         elif not clock.pending or clock.end - clock.position == clock.timeline.dropped:
             self._skip_dropped_batch()
@@ -193,7 +195,7 @@ class TrainingPass:
         timeline = clock.timeline
         left = clock.end - clock.position - timeline.dropped
         has_room = left >= (timeline.accumulation if self.is_shortened else 1)
-        if clock.is_shared and timeline.dropped and not has_room:
+        if clock.run.is_shared and timeline.dropped and not has_room:
             clock.skip_to(clock.end)
 
     def close(self) -> bool:
