@@ -81,6 +81,9 @@ class Habits:
     """Whether the first one ends by an exception, and so loses its last steps."""
     nodes: int = one_of(2, 3)
 
+    makes_warmup: bool = one_of(False, True)
+    """Whether the warmup of the schedule "first epoch" is made in that epoch."""
+
     def __repr__(self):
         values = ((each, getattr(self, each.name)) for each in fields(self))
         given = (f"{each.name}={value!r}" for each, value in values if value != each.default)
@@ -219,6 +222,9 @@ class NoSession:
     def batches(self, loader):
         return itertools.chain.from_iterable(itertools.repeat(loader))
 
+    def add_scheduler(self, scheduler):
+        return scheduler
+
     def end_run(self):
         pass
 
@@ -250,6 +256,8 @@ class Process:
         if habits.has_epoch_scheduler:
             self.by_epoch.append(schedulers.ExponentialLR(self.optimizer, 0.7))
         self.schedulers = self.by_step + self.by_epoch
+        self.made = []
+        """The schedulers that it has made in an epoch."""
         self.session = NoSession()
         self.start = habits.first
         self.restored = None
@@ -284,9 +292,8 @@ class Process:
                 return [schedulers.LambdaLR(optimizer, lambda step: 1 / (1 + step))]
             case "warmup ends":
                 return [schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
-            case "first epoch":
-                steps = min(WARMUP, self.habits.batches // self.habits.accumulation)
-                return [schedulers.LinearLR(optimizer, 0.1, total_iters=steps)] if steps else []
+            case "first epoch" if not (self.habits.makes_warmup and self.habits.has_epochs):
+                return self._epoch_warmup()
             case "turns":
                 decay = schedulers.CosineAnnealingLR(optimizer, 2 * total, eta_min=RATE / 10)
                 return [decay, schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
@@ -296,12 +303,16 @@ class Process:
                 return [schedulers.SequentialLR(optimizer, [warmup, decay], [5])]
         return []
 
+    def _epoch_warmup(self):
+        steps = min(WARMUP, self.habits.batches // self.habits.accumulation)
+        return [schedulers.LinearLR(self.optimizer, 0.1, total_iters=steps)] if steps else []
+
     def _due_after_step(self, step):
         match self.habits.schedule:
             case "warmup ends" if step >= TURN:
                 return []
-            case "first epoch" if self.epoch:
-                return []
+            case "first epoch":
+                return [] if self.epoch else self.by_step + self.made
             case "turns":
                 return [self.by_step[step < TURN]]
         return [] if self.tries in self.habits.left_out_calls else self.by_step
@@ -378,6 +389,8 @@ class Process:
             self.epochs.append(self.epoch)
             if habits.makes_loaders:
                 loader = self._loader()
+            if habits.schedule == "first epoch" and habits.makes_warmup and not self.epoch:
+                self.made = list(map(self.session.add_scheduler, self._epoch_warmup()))
             self._look(loader, "no_grad first", "eval first", "peek")
             self._train_on(loader)
             self._look(loader, "afterwards")
@@ -484,7 +497,7 @@ class Process:
         has_rate = clock is None or not clock.is_idle
         known = (
             clock is None or bool(clock.timeline.dropped),
-            clock is None or any(state.phases for state in clock.run_state.loops),
+            clock is None or any(state.phases for state in clock.run.state.loops),
         )
         if overflows:
             self.model.bias.grad.fill_(math.inf)
