@@ -294,6 +294,22 @@ def test_a_break_at_the_short_batch_is_drop_last(nodes):
     assert not any(script.cautions() for script in scripts)
 
 
+def test_a_look_at_the_short_batch_does_not_hide_it():
+    """The second node's first batch is the short one, and it gets that twice."""
+    store = gm.MemoryMailbox()
+    for stop in (23, None):
+        script = Script()
+        with script.session(store, algorithm=AS_THEY_ARE) as session:
+            loader = session.shard(DataLoader(ROWS[:94], 4))
+            for _ in itertools.islice(session.epochs(3), 1 if stop else 4):
+                next(iter(loader))
+                for rows in itertools.islice(loader, stop):
+                    if len(rows) < 4:
+                        break
+                    script.step(rows)
+    assert (len(script.rates), session.progress, script.cautions()) == (2 * 23, 1, [])
+
+
 def in_every_tenth_step(optimizer):
     decay = ExponentialLR(optimizer, 0.5)
     return [decay], lambda _, step: [decay] * (step % 10 == 0), lambda _: []

@@ -58,6 +58,10 @@ class BatchSizes:
         self._has_had_full |= samples == self._full
         self.is_short = samples < self._full and (self._has_had_full or samples == self._rest)
 
+    def put_back(self) -> None:
+        """Note that the last batch may come again, so that it does not count as two small ones."""
+        self._was_smaller = False
+
 
 def _lengths(value: object) -> Iterator[int]:
     if shape := getattr(value, "shape", None):

@@ -141,6 +141,8 @@ class BatchReader[T]:
         """Undo the last draws. If it ``restarts``, an unsharded loader begins its pass again."""
         if not isinstance(self._loader_shard, StreamShard):  # a stream cannot go back
             self._uncounted = max(self._uncounted - batches, 0)
+        if batches:
+            self.sizes.put_back()
         if restarts:
             self._batches = iter(())
             self._drawn = 0
