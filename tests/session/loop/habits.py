@@ -266,6 +266,8 @@ class Process:
         self.skips = 0
         self.last_skips = 0
         self.own_batches = 0
+        self.blind_steps = 0
+        """The steps at a rate of 0, before any node had recorded how to place the schedulers."""
 
         self.events = []
         self.updates = []
@@ -520,6 +522,8 @@ class Process:
         is_idle = self.has_ended_run if overflows else not self.updates[-1].rate
         if not is_idle:
             self.steps += 1
+        elif has_rate and not (overflows or known[1] or self.has_ended_run):
+            self.blind_steps += 1
         if not is_idle and (has_rate or not overflows):  # a skipped step may have been idle too
             self.examples += self._accumulated
         self._accumulated = []

@@ -367,6 +367,7 @@ def check_together(habits, *, is_late=False):
     loader_lengths = habits.batches, habits.batches + habits.has_short_batch
     has_rest = any(length % habits.accumulation for length in loader_lengths)
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
+    fewer += sum(min(process.blind_steps, 1) for process in processes)
     check_run(habits, store, processes, fewer=fewer, more=more)
     for process in processes:  # one may end the run before the others have seen its last steps
         if habits.accumulation == 1 or habits.steps > 2 * habits.nodes:  # else it is never learned

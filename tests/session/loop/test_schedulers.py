@@ -177,14 +177,15 @@ def test_a_warmup_whose_end_no_node_has_seen_ends_at_the_base_rate(habit, settle
     assert list(used.values())[settled:] == pytest.approx([0.01] * (len(used) - settled))
 
 
-@pytest.mark.parametrize("habit", WARMUPS)
-def test_a_warmup_is_complete_on_a_node_that_starts_after_it_in_a_run_without_records(habit):
+@pytest.mark.parametrize("habit", [*WARMUPS, swa])
+def test_a_node_that_starts_late_in_a_run_without_records_has_one_machines_rates(habit):
     """A fork is such a run. The node's first step shows the script's calls, and has no rate."""
     job = Job(habit)
     with job.session(run_at(30, 96), scheduler=job.schedulers) as session:
         used = job.train(session)
     plain = Job(habit).train()
-    assert used == pytest.approx({key: rate for key, rate in plain.items() if key[1] > 31})
+    assert min(used)[1] in (31, 32)
+    assert used == pytest.approx({key: rate for key, rate in plain.items() if key >= min(used)})
 
 
 @pytest.mark.parametrize(

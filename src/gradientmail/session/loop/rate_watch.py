@@ -7,7 +7,7 @@ unless the script computes it from the run's step. A script states that with ``m
 from collections.abc import Callable
 from typing import Any
 
-from torch.optim.lr_scheduler import ChainedScheduler, SequentialLR
+from torch.optim.lr_scheduler import SequentialLR
 from torch.optim.swa_utils import SWALR
 
 from gradientmail.events import LoopCaution
@@ -73,7 +73,7 @@ def _has_unknown_swa(optimizer: Any, schedulers: list[Any]) -> bool:
     """Whether a ``SWALR`` has added its ``swa_lr``, and none of the ``schedulers`` can be it."""
     if not any("swa_lr" in group for group in optimizer.param_groups[:1]):
         return False
-    return not any(isinstance(each, SWALR | SequentialLR | ChainedScheduler) for each in schedulers)
+    return not any(isinstance(each, SWALR | SequentialLR) for each in schedulers)
 
 
 def _has_scheduler(optimizer: Any) -> bool:

@@ -142,8 +142,11 @@ class Schedulers:
 
     def needs_epoch_before(self, states: Sequence[LoopState]) -> bool:
         """Whether a late node with the run's ``states`` cannot tell what an epoch's end does."""
-        is_open = (len(each.paces) > 1 and not each.epoch_paces for each in states[-1:])
-        return self.has_foreign or (any(is_open) and 0 in states[-1].paces)
+        recorded = [state for state in states if state.paces]
+        if not recorded:  # those of one optimizer may take turns
+            return self.has_foreign or self.courses.count > len(self.steered)
+        last = recorded[-1]
+        return self.has_foreign or (len(last.paces) > 1 and 0 in last.paces and not last.epoch_paces)
 
     def described_in(self, state: LoopState) -> LoopState:
         """Return ``state`` with what another node needs to place its schedulers."""
