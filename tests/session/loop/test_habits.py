@@ -325,10 +325,10 @@ def run_together(habits, store, *, is_late):
     def meet(process):
         """Wait once, until each node has seen all others."""
         is_due = not is_late or process.is_late or has_reached_handover(process)
-        if is_due and process not in have_met:
+        # In a job of one step number, a node may wait for the others' rounds before its batch.
+        if is_due and process not in have_met and (habits.has_epochs or habits.steps > 1):
             may_start.set()
             worker = worker_of(process.session)
-            # In a job of one step number, the session may have closed before the first batch.
             wait_until(lambda: worker.run_state.live == habits.nodes or worker.run_state.stopping)
             have_met.add(process)
             wait_until(lambda: len(have_met) == habits.nodes)
