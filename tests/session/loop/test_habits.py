@@ -81,6 +81,11 @@ def trained(process):
     return [update for update in process.updates if update.rate]
 
 
+def known(habits, process):
+    """The updates that were not idle, and whose global step the node could know."""
+    return [update for update in trained(process) if is_step_known(habits, process, update)]
+
+
 def unevenness(habits, processes):
     """How much more often one example was trained on than another."""
     counts = Counter(number for each in processes for batch in each.examples for number in batch)
@@ -99,12 +104,12 @@ def drift(habits, process, update=None):
     return update.epoch + 1 if is_unaware else 0
 
 
-def lateness(process, processes, unit, turn):
+def lateness(habits, process, processes, unit, turn):
     """By how many steps or epochs a node may have a turn late: those that it has skipped there.
 
     A node that has started after the turn may have it from any other.
     """
-    made = [[getattr(update, unit) for update in trained(each)] for each in processes]
+    made = [[getattr(update, unit) for update in known(habits, each)] for each in processes]
     own = made[processes.index(process)]
     witnesses = [own] if min(own, default=turn) < turn else made
     return (
@@ -152,11 +157,11 @@ def check_rates(habits, process, processes):
                 yield theirs.rate * epoch_factor(max(epoch - late, 0)) / epoch_factor(theirs.epoch)
 
     has_turns = habits.schedule == "turns"
-    late_steps = has_turns * lateness(process, processes, "step", TURN)
+    late_steps = has_turns * lateness(habits, process, processes, "step", TURN)
     has_epoch_turns = habits.schedule == "epoch turns"
-    late_epochs = has_epoch_turns * lateness(process, processes, "epoch", EPOCH_TURN)
+    late_epochs = has_epoch_turns * lateness(habits, process, processes, "epoch", EPOCH_TURN)
     ahead = min(restored["schedule"], habits.steps - 1)
-    updates = [update for update in trained(process) if is_step_known(habits, process, update)]
+    updates = known(habits, process)
     firsts = [update for update in updates if not update.repeat]
     # At the job's end, a node repeats its last step for those that the run lacks.
     before_end = [update for update in firsts if update.step < habits.steps - 2]
@@ -204,6 +209,8 @@ def check_run(habits, store, processes, *, fewer, more):
         check_node(habits, process, processes)
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - plain_run(habits).steps
+        for each in processes:  # it may make a step in the place of an unknown short batch
+            more += len({update.epoch for update in each.updates if drift(habits, each, update)})
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
     for process in processes:
         is_open = habits.may_leave_run_open and process.session.progress < 1
@@ -427,3 +434,60 @@ def test_a_step_across_two_epochs_after_a_skipped_one_is_no_short_step():
 
 def test_skipped_steps_across_two_epochs_do_not_look_like_carried_batches_for_good():
     check_alone(Habits(accumulation=3, overflows=(0, 1, 2), waits_for_update=True))
+
+
+def test_a_short_batch_in_the_middle_of_a_restarts_pass_ends_no_epoch():
+    check_in_turn(
+        Habits(
+            first=1,
+            epochs=6,
+            batches=17,
+            accumulation=4,
+            overflows=(0, 3, 4),
+            waits_for_update=True,
+            schedule="one cycle",
+            drops_last=True,
+            handover=0.1,
+            crashes=True,
+        )
+    )
+
+
+def test_an_epochs_short_step_leaves_no_offset_for_a_late_node():
+    check_in_turn(
+        Habits(
+            first=1,
+            epochs=3,
+            batches=17,
+            accumulation=2,
+            rest="last batch",
+            overflows=(5,),
+            schedule="both",
+            drops_last=True,
+            cap="break before",
+            handover=0.65,
+            resumes="model",
+        )
+    )
+
+
+def test_offsets_under_a_guessed_accumulation_do_not_reach_a_late_node():
+    check_in_turn(
+        Habits(
+            loop="steps",
+            first=1,
+            epochs=3,
+            batches=17,
+            shuffles=True,
+            makes_loaders=True,
+            accumulation=3,
+            rest="global counter",
+            overflows=(0,),
+            missed_calls=(2,),
+            schedule="turns",
+            drops_last=True,
+            cap="break before",
+            handover=0.1,
+            resumes="session too",
+        )
+    )

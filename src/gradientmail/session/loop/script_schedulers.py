@@ -146,7 +146,9 @@ class Schedulers:
         if not recorded:  # those of one optimizer may take turns
             return self.has_foreign or self.courses.count > len(self.steered)
         last = recorded[-1]
-        return self.has_foreign or (len(last.paces) > 1 and 0 in last.paces and not last.epoch_paces)
+        return self.has_foreign or (
+            len(last.paces) > 1 and 0 in last.paces and not last.epoch_paces
+        )
 
     def described_in(self, state: LoopState) -> LoopState:
         """Return ``state`` with what another node needs to place its schedulers."""
@@ -198,7 +200,7 @@ class Schedulers:
         had_lone_call = self.courses.note_step(
             max(after.steps - 1, 0), moves[:count], is_whole=is_whole, has_gaps=self.follows
         )
-        if not self.follows:
+        if is_whole and not self.follows:
             positions = list(map(round, self._before[:count]))
             self.courses.pass_through(positions, after.steps, after.epochs)
         return had_lone_call

@@ -31,6 +31,7 @@ class TrainingPass:
         """Whether the script has read the pass to its end."""
         self.is_shortened = clock.position > clock.timeline.start_of(clock.epoch)
         """Whether other nodes have trained on a part of the epoch."""
+        self._has_had_short_batch = False
         if self.is_shortened:
             self._skip_dropped_batch()
         self.is_missed = clock.is_over or clock.end <= clock.position
@@ -147,9 +148,9 @@ class TrainingPass:
     @property
     def would_drop_batch(self) -> bool:
         """Whether the script would leave at the batch just drawn, perhaps long before the end."""
-        return (
-            bool(self.clock.timeline.dropped) and self.clock.run.is_shared and self.may_drop_batch
-        )
+        clock = self.clock
+        is_early = clock.run.is_shared or clock.position < clock.end  # as after a restart
+        return bool(clock.timeline.dropped) and is_early and self.may_drop_batch
 
     @property
     def may_drop_batch(self) -> bool:
@@ -162,6 +163,7 @@ class TrainingPass:
         has_stepped = self.clock.end_iteration(is_overdue=True)  # if it was counted before
         if not has_stepped:
             self.clock.drop_batch()
+            self._has_had_short_batch = True
         self._is_in_iteration = False
         self.steps += has_stepped
 
@@ -195,7 +197,8 @@ class TrainingPass:
         timeline = clock.timeline
         left = clock.end - clock.position - timeline.dropped
         has_room = left >= (timeline.accumulation if self.is_shortened else 1)
-        if clock.run.is_shared and timeline.dropped and not has_room:
+        is_gone = clock.run.is_shared or self._has_had_short_batch
+        if timeline.dropped and is_gone and not has_room:
             clock.skip_to(clock.end)
 
     def close(self) -> bool:
