@@ -81,6 +81,9 @@ class Habits:
     """Whether the first one ends by an exception, and so loses its last steps."""
     nodes: int = one_of(2, 3)
 
+    makes_warmup: bool = one_of(False, True)
+    """Whether the warmup of the schedule "first epoch" is made in that epoch."""
+
     def __repr__(self):
         values = ((each, getattr(self, each.name)) for each in fields(self))
         given = (f"{each.name}={value!r}" for each, value in values if value != each.default)
@@ -193,6 +196,10 @@ class Update(NamedTuple):
     """Those of them that were the last of a pass."""
     tries: int
     """The steps that this process has made or skipped before it."""
+    knows_drop: bool
+    """Whether the node had met the short batch, or had heard of it."""
+    has_records: bool
+    """Whether the run had shown the node how a script calls its schedulers."""
 
 
 class Handover(Exception):
@@ -214,6 +221,9 @@ class NoSession:
 
     def batches(self, loader):
         return itertools.chain.from_iterable(itertools.repeat(loader))
+
+    def add_scheduler(self, scheduler):
+        return scheduler
 
     def end_run(self):
         pass
@@ -246,6 +256,8 @@ class Process:
         if habits.has_epoch_scheduler:
             self.by_epoch.append(schedulers.ExponentialLR(self.optimizer, 0.7))
         self.schedulers = self.by_step + self.by_epoch
+        self.made = []
+        """The schedulers that it has made in an epoch."""
         self.session = NoSession()
         self.start = habits.first
         self.restored = None
@@ -254,6 +266,8 @@ class Process:
         self.skips = 0
         self.last_skips = 0
         self.own_batches = 0
+        self.blind_steps = 0
+        """The steps at a rate of 0, before any node had recorded how to place the schedulers."""
 
         self.events = []
         self.updates = []
@@ -280,9 +294,8 @@ class Process:
                 return [schedulers.LambdaLR(optimizer, lambda step: 1 / (1 + step))]
             case "warmup ends":
                 return [schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
-            case "first epoch":
-                steps = min(WARMUP, self.habits.batches // self.habits.accumulation)
-                return [schedulers.LinearLR(optimizer, 0.1, total_iters=steps)] if steps else []
+            case "first epoch" if not (self.habits.makes_warmup and self.habits.has_epochs):
+                return self._epoch_warmup()
             case "turns":
                 decay = schedulers.CosineAnnealingLR(optimizer, 2 * total, eta_min=RATE / 10)
                 return [decay, schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
@@ -292,12 +305,16 @@ class Process:
                 return [schedulers.SequentialLR(optimizer, [warmup, decay], [5])]
         return []
 
+    def _epoch_warmup(self):
+        steps = min(WARMUP, self.habits.batches // self.habits.accumulation)
+        return [schedulers.LinearLR(self.optimizer, 0.1, total_iters=steps)] if steps else []
+
     def _due_after_step(self, step):
         match self.habits.schedule:
             case "warmup ends" if step >= TURN:
                 return []
-            case "first epoch" if self.epoch:
-                return []
+            case "first epoch":
+                return [] if self.epoch else self.by_step + self.made
             case "turns":
                 return [self.by_step[step < TURN]]
         return [] if self.tries in self.habits.left_out_calls else self.by_step
@@ -374,6 +391,8 @@ class Process:
             self.epochs.append(self.epoch)
             if habits.makes_loaders:
                 loader = self._loader()
+            if habits.schedule == "first epoch" and habits.makes_warmup and not self.epoch:
+                self.made = list(map(self.session.add_scheduler, self._epoch_warmup()))
             self._look(loader, "no_grad first", "eval first", "peek")
             self._train_on(loader)
             self._look(loader, "afterwards")
@@ -476,7 +495,12 @@ class Process:
         step = self.session.global_step
         skips = self.skips, self.last_skips, self.tries
         overflows = self.tries in habits.overflows
-        has_rate = isinstance(self.session, NoSession) or not self.session._loop.is_idle
+        clock = None if isinstance(self.session, NoSession) else self.session._loop.clock
+        has_rate = clock is None or not clock.is_idle
+        known = (
+            clock is None or bool(clock.timeline.dropped),
+            clock is None or any(state.phases for state in clock.run.state.loops),
+        )
         if overflows:
             self.model.bias.grad.fill_(math.inf)
         if habits.schedule == "by hand":
@@ -487,7 +511,7 @@ class Process:
                 rate = optimizer.param_groups[0]["lr"]
                 if rate and habits.has_defaults:  # without the run's factor
                     rate = optimizer.state_dict()["param_groups"][0]["lr"]
-                self.updates.append(Update(self.epoch, step, repeat, rate, *skips))
+                self.updates.append(Update(self.epoch, step, repeat, rate, *skips, *known))
 
             with self.optimizer.register_step_pre_hook(note):  # it runs after the session's
                 self.scaler.step(self.optimizer)
@@ -498,6 +522,8 @@ class Process:
         is_idle = self.has_ended_run if overflows else not self.updates[-1].rate
         if not is_idle:
             self.steps += 1
+        elif has_rate and not (overflows or known[1] or self.has_ended_run):
+            self.blind_steps += 1
         if not is_idle and (has_rate or not overflows):  # a skipped step may have been idle too
             self.examples += self._accumulated
         self._accumulated = []

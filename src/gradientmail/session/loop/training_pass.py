@@ -31,6 +31,9 @@ class TrainingPass:
         """Whether the script has read the pass to its end."""
         self.is_shortened = clock.position > clock.timeline.start_of(clock.epoch)
         """Whether other nodes have trained on a part of the epoch."""
+        self._has_had_short_batch = False
+        if self.is_shortened:
+            self._skip_dropped_batch()
         self.is_missed = clock.is_over or clock.end <= clock.position
         """Whether the epoch has nothing left for this node to train on."""
         self.is_last = clock.end == clock.timeline.stop
@@ -83,7 +86,7 @@ class TrainingPass:
         clock = self.clock
         if self.iterations >= self.batches:
             return True
-        is_at_end = self.is_missed or clock.position >= clock.end or clock.run_state.is_finished
+        is_at_end = self.is_missed or clock.position >= clock.end or clock.run.state.is_finished
         if self._ends_by_data and self.steps and not (clock.pending or self.is_missed):
             is_at_end = self._is_data_at_end(is_at_end)
         if not is_at_end:
@@ -97,7 +100,7 @@ class TrainingPass:
         """Whether the node's next batch belongs to a later epoch. The position follows that."""
         clock = self.clock
         lead = self.reader.epochs_ahead()
-        if lead is None or clock.run_state.is_finished:
+        if lead is None or clock.run.state.is_finished:
             return is_at_end
         if lead and not is_at_end:
             self.is_shortened = True
@@ -145,7 +148,9 @@ class TrainingPass:
     @property
     def would_drop_batch(self) -> bool:
         """Whether the script would leave at the batch just drawn, perhaps long before the end."""
-        return bool(self.clock.timeline.dropped) and self.clock.is_shared and self.may_drop_batch
+        clock = self.clock
+        is_early = clock.run.is_shared or clock.position < clock.end  # as after a restart
+        return bool(clock.timeline.dropped) and is_early and self.may_drop_batch
 
     @property
     def may_drop_batch(self) -> bool:
@@ -158,6 +163,7 @@ class TrainingPass:
         has_stepped = self.clock.end_iteration(is_overdue=True)  # if it was counted before
         if not has_stepped:
             self.clock.drop_batch()
+            self._has_had_short_batch = True
         self._is_in_iteration = False
         self.steps += has_stepped
 
@@ -180,10 +186,20 @@ class TrainingPass:
         is_partial = 0 < clock.end - clock.position < clock.timeline.accumulation
         if has_stepped and self.is_shortened and is_partial and not self.is_missed:
             # The script could not tell that its last step is a partial one, so nobody makes it.
-            clock.credit(0 if clock.is_shared else clock.end - clock.position)
+            clock.credit(0 if clock.run.is_shared else clock.end - clock.position)
             clock.skip_to(clock.end)
-        elif clock.is_shared and clock.end - clock.position == clock.timeline.dropped:
-            clock.skip_to(clock.end)  # the node that gets the short batch counts it
+        elif not clock.pending or clock.end - clock.position == clock.timeline.dropped:
+            self._skip_dropped_batch()
+
+    def _skip_dropped_batch(self) -> None:
+        """End the epoch if it has no step left but for the short batch, which one node gets."""
+        clock = self.clock
+        timeline = clock.timeline
+        left = clock.end - clock.position - timeline.dropped
+        has_room = left >= (timeline.accumulation if self.is_shortened else 1)
+        is_gone = clock.run.is_shared or self._has_had_short_batch
+        if timeline.dropped and is_gone and not has_room:
+            clock.skip_to(clock.end)
 
     def close(self) -> bool:
         """Take back the batches that the script has not trained on. Returns ``has_trained``."""
