@@ -14,7 +14,7 @@ from tests.simulator.faults import FaultyMailbox, fail_randomly
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.commands.runs.bill import Prices, Workload, monthly_dollars, requests_of
+from gradientmail.commands.runs.bill import PlannedRun, Prices, monthly_dollars, requests_of
 from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.examination import Extent, examine
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
@@ -350,10 +350,10 @@ def test_a_job_of_few_sync_intervals_is_predicted(steps, intervals, cli):
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     history(3, learners=lambda number: "abc"[number:], step_seconds=4.0)
-    stored = Workload(3, 6, sync_every=20, fragments=2, step_seconds=4.0, delta_dtype="F16")
-    assert Workload(**cli(f"doctor run --json {QUICK}").json["plan"]) == stored
+    stored = PlannedRun(3, 6, sync_every=20, fragments=2, step_seconds=4.0, delta_dtype="F16")
+    assert PlannedRun(**cli(f"doctor run --json {QUICK}").json["plan"]) == stored
     found = cli(f"doctor run --nodes 2 --sync-every 1 --precision F4 --json {QUICK}").json["plan"]
-    assert Workload(**found) == replace(
+    assert PlannedRun(**found) == replace(
         stored, nodes=2, sync_every=1, fragments=1, delta_dtype="F4"
     )
 
@@ -386,7 +386,7 @@ def test_the_json_has_the_expected_keys(cli):
 )
 def test_each_saving_lowers_the_bill(change):
     """Nodes ask when they expect an object, so only polls that approach a round's length save."""
-    usual = Workload(nodes=4, parameters=350_000_000, fragments=10)
+    usual = PlannedRun(nodes=4, parameters=350_000_000, fragments=10)
     dollars = [
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
     ]
@@ -470,14 +470,14 @@ def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatc
 
 
 def test_egress_counts_the_bytes_that_the_nodes_read():
-    plan = Workload(nodes=4, parameters=350_000_000, fragments=10)
+    plan = PlannedRun(nodes=4, parameters=350_000_000, fragments=10)
     # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
     dollars = monthly_dollars(plan, Prices(egress=0.09))["egress"]
     assert dollars == pytest.approx(6 * 0.14 * 262_800 * 0.09)
 
 
 def test_large_payloads_are_several_requests():
-    small, large = (requests_of(Workload(2, count, 40, 4)) for count in (4_000_000, 400_000_000))
+    small, large = (requests_of(PlannedRun(2, count, 40, 4)) for count in (4_000_000, 400_000_000))
     # 400 MB go in 16 parts, with one request to begin and one to end.
     assert large.puts - small.puts == 4 * (2 + 16 - 1)
     assert large.gets - small.gets == pytest.approx(2 * (16 - 1))

@@ -163,7 +163,7 @@ def test_the_training_loop_fails_if_commits_are_loaded_wrongly(write, words, cli
 def test_the_sessions_share_of_the_step_time_is_printed(cli, monkeypatch):
     clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
     step_seconds = iter([0.02, 0.04, 0.04])  # before the node, the node, and after it
-    train_step = loop.Script.train_step
+    train_step = loop.CheckScript.train_step
 
     def timed(script, *batch):
         if not hasattr(script, "seconds"):
@@ -174,7 +174,7 @@ def test_the_sessions_share_of_the_step_time_is_printed(cli, monkeypatch):
     only(monkeypatch, "step time")
     monkeypatch.setattr(loop, "BATCHES", 4)
     monkeypatch.setattr(loop, "time", clock)
-    monkeypatch.setattr(loop.Script, "train_step", timed)
+    monkeypatch.setattr(loop.CheckScript, "train_step", timed)
     assert "costs 25%: 40.0 ms against 30.0" in cli("doctor --device cpu").out
 
 
@@ -197,7 +197,7 @@ def test_the_time_limit_ends_the_nodes_of_the_training_loop(cli, monkeypatch):
     only(monkeypatch, "training loop")
     monkeypatch.setattr(loop, "EPOCHS", 10**6)
     monkeypatch.setattr(loop, "train_plainly", lambda _: None)
-    monkeypatch.setattr(loop.Script, "validation_loss", Mock(side_effect=[1.0, 0.1]))
+    monkeypatch.setattr(loop.CheckScript, "validation_loss", Mock(side_effect=[1.0, 0.1]))
     with no_threads_left():
         ended = cli("doctor --device cpu --seconds 1")
     assert (ended.status, "time ran out" in ended.out) == (1, True)

@@ -18,7 +18,7 @@ from types import ModuleType
 
 import gradientmail as gm
 from gradientmail.commands import COMMANDS
-from gradientmail.commands.runs.bill import Workload
+from gradientmail.commands.runs.bill import PlannedRun
 from gradientmail.commands.runs.links import choices
 from gradientmail.core.exchange import records
 from gradientmail.events.base import shown_seconds
@@ -195,7 +195,7 @@ def periods() -> str:
     for name, parameters in {"100 M": 10**8, "1 B": 10**9, "7 B": 7 * 10**9}.items():
         for link, speeds in links.items():
             found = choices(
-                Workload(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
+                PlannedRun(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
             )
             rows.append((name, link, *(shown_seconds(estimate.seconds) for estimate in found[::2])))
     return table(("parameters", "Mbit/s", "sync interval", "with `merge`"), rows)

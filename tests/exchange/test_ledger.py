@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from gradientmail.features.job.holdings import Goal, Holding, Positions
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 
 GOAL = Goal((0, 10))
 
@@ -15,7 +15,7 @@ def trained(*spans, goal=GOAL):
 
 def after(*rounds):
     """The ledger of two fragments and ten samples, after rounds with these additions."""
-    ledger = Ledger([], 2, 0, 10)
+    ledger = JobLedger([], 2, 0, 10)
     for number, additions in enumerate(rounds):
         holds = ledger.added(number % 2, dict(zip("ab", additions, strict=False)))
         ledger = ledger.after(SimpleNamespace(round=number, fragment=number % 2, holds=holds))

@@ -31,7 +31,7 @@ from gradientmail.commands.base import (
 )
 from gradientmail.commands.models.parts import weight_files
 from gradientmail.commands.runs import bill, estimates, links
-from gradientmail.commands.runs.bill import Prices, Workload
+from gradientmail.commands.runs.bill import PlannedRun, Prices
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.commands.stores.examination import (
     INTERRUPTED_SECONDS,
@@ -75,7 +75,7 @@ PRICES = {
     "uploads": "per GB that a node uploads, if its own cloud bills egress",
 }
 FIELDS = {"params": "parameters", "precision": "delta_dtype", "commit_precision": "commit_dtype"}
-"""The fields of ``Workload`` whose flags have another name."""
+"""The fields of ``PlannedRun`` whose flags have another name."""
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -135,7 +135,7 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         "the run to estimate cost and memory for",
         "Options that you omit are chosen automatically, as with DiLoCo.auto.",
     )
-    usual = Workload()
+    usual = PlannedRun()
     add = partial(group.add_argument, action=_DescribesRun)
     for flag, kind, default, what in (
         ("--nodes", amount, usual.nodes, "number of training machines"),
@@ -284,7 +284,7 @@ async def _examined(url: str, extent: Extent) -> Examination:
             await asyncio.wait_for(asyncio.to_thread(_remove_if_empty, new), INTERRUPTED_SECONDS)
 
 
-async def _stored_workload(url: str, extent: Extent) -> Workload | None:
+async def _stored_workload(url: str, extent: Extent) -> PlannedRun | None:
     """The workload of the run at ``url``; None if there is none, or it cannot be read in time."""
     with suppress(GradientMailError, OSError):  # the examination has reported what is wrong
         async with asyncio.timeout(max(extent.seconds, OPEN_SECONDS)):
@@ -301,7 +301,7 @@ def _remove_if_empty(folders: list[Path]) -> None:
             folder.rmdir()
 
 
-def _lack_of_room(folder: Path, workload: Workload) -> Iterator[Finding]:
+def _lack_of_room(folder: Path, workload: PlannedRun) -> Iterator[Finding]:
     """A warning if the disk of ``folder`` cannot hold the planned run."""
     disk = shutil.disk_usage(_existing(folder))
     kept = bill.requests_of(workload).stored_bytes
@@ -312,7 +312,7 @@ def _lack_of_room(folder: Path, workload: Workload) -> Iterator[Finding]:
         yield Finding("room", "warning", detail, "use a larger disk or a bucket for a new run")
 
 
-def _soft_delete(url: str, workload: Workload, prices: Prices) -> Finding:
+def _soft_delete(url: str, workload: PlannedRun, prices: Prices) -> Finding:
     cost = soft_delete_dollars(
         bill.uploaded_bytes(workload) / workload.round_seconds, prices.storage
     )
@@ -338,7 +338,7 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 # The estimates
 
 
-def _workload(arguments: argparse.Namespace, stored: Workload | None = None) -> Workload:
+def _workload(arguments: argparse.Namespace, stored: PlannedRun | None = None) -> PlannedRun:
     """The run that ``DiLoCo.auto`` makes of the flags, or the ``stored`` one changed by them."""
     over_ssh = arguments.ssh or (arguments.url or "").lower().startswith("ssh://")
     if stored and not arguments.given:
@@ -350,11 +350,11 @@ def _workload(arguments: argparse.Namespace, stored: Workload | None = None) -> 
         value = getattr(arguments, flag)
         if name in bill.OPTIONS:
             options[name] = None if value == "NONE" else value
-        elif hasattr(Workload, name):
+        elif hasattr(PlannedRun, name):
             given[name] = value
     if "poll" in given:
         given["quick_poll"] = None
-    workload = replace(stored or Workload(), over_ssh=over_ssh, **given)
+    workload = replace(stored or PlannedRun(), over_ssh=over_ssh, **given)
     if arguments.model and "parameters" in given:
         raise ValueError("pass either --model or --params")
     schema = _schema_in(arguments.model) if arguments.model else workload.schema
@@ -371,7 +371,7 @@ def _workload(arguments: argparse.Namespace, stored: Workload | None = None) -> 
     return links.adapted(workload, *link) if link else links.adapted(workload)
 
 
-def _with_changed_options(workload: Workload, given: dict[str, Any]) -> Workload:
+def _with_changed_options(workload: PlannedRun, given: dict[str, Any]) -> PlannedRun:
     """A stored run's workload with the ``given`` options. Its other options are made to fit."""
     is_adaptive = workload.options.adaptive and "sync_every" not in given
     changes = dict(given)
@@ -412,7 +412,7 @@ def _link(arguments: argparse.Namespace) -> LinkRates:
 
 def _estimated(
     arguments: argparse.Namespace,
-    workload: Workload,
+    workload: PlannedRun,
     prices: Prices,
     scratch: Where,
     link: LinkRates,
@@ -436,7 +436,7 @@ def _estimated(
     return fields, lines
 
 
-def _memory(workload: Workload, scratch: Where, ranks: int) -> MemoryPlanned:
+def _memory(workload: PlannedRun, scratch: Where, ranks: int) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
     budget = Budget.of_run(workload.costs, THREADS, ranks=ranks)
     available = available_memory()

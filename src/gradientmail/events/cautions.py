@@ -7,7 +7,7 @@ from gradientmail.events.base import Event, event_class
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Caution(Event):
+class CautionEvent(Event):
     """A warning that consists of a finding and what to do about it."""
 
     subject: str
@@ -20,25 +20,25 @@ class Caution(Event):
 
 
 @event_class(WARNING)
-class LoopCaution(Caution):
+class LoopCaution(CautionEvent):
     """The script's loop has a habit that goes wrong on several nodes, or has just gone wrong."""
 
 
 @event_class(WARNING)
-class JobCaution(Caution):
+class JobCaution(CautionEvent):
     """This node's length, unit, position, schedule or options do not fit the run's."""
 
 
 @event_class(WARNING)
-class CheckpointCaution(Caution):
+class CheckpointCaution(CautionEvent):
     """A checkpoint or a state of the run cannot be loaded in full, or a better one exists."""
 
 
 @event_class(WARNING)
-class FeatureOff(Caution):
+class FeatureOff(CautionEvent):
     """An optional feature, such as fused kernels or pinned memory, cannot be used here."""
 
 
 @event_class(WARNING)
-class RankCaution(Caution):
+class RankCaution(CautionEvent):
     """A rank waits long for another."""

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
@@ -37,10 +37,10 @@ def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
     return None if manifest is None else manifest.run_id
 
 
-def ledger_in(mailbox: Mailbox | str | Path) -> Ledger | None:
+def ledger_in(mailbox: Mailbox | str | Path) -> JobLedger | None:
     """Return what the run in ``mailbox`` holds, or None if there is no run."""
 
-    async def read(exchange: Exchange) -> Ledger | None:
+    async def read(exchange: Exchange) -> JobLedger | None:
         manifest = await exchange.manifest()
         if manifest is None:
             return None

@@ -12,7 +12,7 @@ from gradientmail.core.exchange.records import Ref
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.shared_state import Arrival, SnapshotBuffer, Version
 from gradientmail.core.run import arrays_over
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.node.learner import Learner
@@ -38,7 +38,7 @@ class Bench:
         self.now = 0.0
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
         self.shared_state.begin(anchors)
-        self.shared_state.job.begin(Ledger((), len(anchors), 0, algorithm.total_samples))
+        self.shared_state.job.begin(JobLedger((), len(anchors), 0, algorithm.total_samples))
         manifest = Manifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),

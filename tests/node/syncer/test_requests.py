@@ -19,7 +19,7 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.commands.runs.bill import Workload, requests_of
+from gradientmail.commands.runs.bill import PlannedRun, requests_of
 from gradientmail.events import Event, RoundSeen, SnapshotPublished
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import Operation
@@ -84,7 +84,7 @@ def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, s
     assert total["put_if_absent"] / share <= 5.2
     assert cost(total) / share <= QUARTER
     expected = requests_of(
-        Workload(
+        PlannedRun(
             nodes,
             53,
             sync_every=20,

@@ -15,7 +15,7 @@ from tests.simulator.world import SimulatedNode, Training
 from gradientmail import DiLoCo, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs import links
-from gradientmail.commands.runs.bill import Workload
+from gradientmail.commands.runs.bill import PlannedRun
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.aggregation.update_rule import compute
 from gradientmail.features.diagnostics.curves import mean_speed, period_limit, period_steps
@@ -198,7 +198,7 @@ def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
 
 def test_a_slow_link_gets_the_period_that_doctor_predicts():
     found = Fleet(*[link(5, 1)] * 3).run(800)
-    plan = Workload(3, 4 * SIZE, 16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
+    plan = PlannedRun(3, 4 * SIZE, 16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     predicted = links.limit_of(plan, 8e-6 * DELTA / 5, 8e-6 * DELTA)
     assert period(found) == pytest.approx(predicted.seconds, rel=0.15)
     assert all(len(record.participants) == 3 for record in found[8:])

@@ -29,7 +29,7 @@ LEAST_PROGRESS = 0.9
 far after a fraction of its steps, so this holds however few rounds merge the nodes' work."""
 
 
-class Script:
+class CheckScript:
     """The device check's training script: a small model, its optimizer, scheduler and loader."""
 
     def __init__(
@@ -86,7 +86,7 @@ class Script:
         return loss
 
 
-def train_plainly(script: Script) -> None:
+def train_plainly(script: CheckScript) -> None:
     """Train without a session."""
     for _ in range(EPOCHS):
         for tokens, targets in script.loader:
@@ -94,7 +94,9 @@ def train_plainly(script: Script) -> None:
             script.scheduler.step()
 
 
-def train_as_node(script: Script, sessions: Sessions, mailbox: MemoryMailbox, name: str) -> int:
+def train_as_node(
+    script: CheckScript, sessions: Sessions, mailbox: MemoryMailbox, name: str
+) -> int:
     """Train with the loop that the README teaches. Return the last round that the model holds."""
     with sessions.open(
         script.model,
@@ -114,7 +116,7 @@ def train_as_node(script: Script, sessions: Sessions, mailbox: MemoryMailbox, na
 def compare_with_plain_script(sessions: Sessions, device: torch.device) -> str:
     """Train two nodes, each on its own thread. Raise ``DeviceFault`` if their result is wrong."""
     workload = Workload(device)
-    plain = Script(device, workload, sessions)
+    plain = CheckScript(device, workload, sessions)
     untrained_loss = plain.validation_loss()
     train_plainly(plain)
     plain_loss = plain.validation_loss()
@@ -122,7 +124,7 @@ def compare_with_plain_script(sessions: Sessions, device: torch.device) -> str:
         raise DeviceFault(f"even without a session, the script's loss ends at {plain_loss:.3f}")
 
     mailbox = MemoryMailbox()
-    nodes = {name: Script(device, workload, sessions) for name in "ab"}
+    nodes = {name: CheckScript(device, workload, sessions) for name in "ab"}
     with ThreadPoolExecutor(len(nodes)) as threads:
         ends = {
             name: threads.submit(train_as_node, node, sessions, mailbox, name)
@@ -155,7 +157,7 @@ def measure_step_time(sessions: Sessions, device: torch.device, *, reads_loss: b
     """
     workload = Workload(device)
     before, node, after = (
-        Script(device, workload, sessions, reads_loss=reads_loss) for _ in range(3)
+        CheckScript(device, workload, sessions, reads_loss=reads_loss) for _ in range(3)
     )
     train_plainly(before)
     rounds = train_as_node(node, sessions, MemoryMailbox(), "a") + 1

@@ -11,7 +11,7 @@ from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.parts import (
     ADAPTER_CONFIG,
     MODULE_LISTS,
-    Part,
+    WeightsFile,
     find_parts,
 )
 from gradientmail.commands.models.saved_names import SavedNames
@@ -124,7 +124,7 @@ def _is_of_processor(folder: Path) -> bool:
     return any(name in PROCESSOR_CONFIGS for name in names) and not has_weights
 
 
-def _adapter_names(part: Part, contents: Contents) -> dict[str, str]:
+def _adapter_names(part: WeightsFile, contents: Contents) -> dict[str, str]:
     """The names under which PEFT saves the trained adapter, with any frozen parts of it."""
     saved = {old.tensor.name for old in part.saved}
     trained = [spec.name for spec in contents.schema if spec.name in part.names]
@@ -175,7 +175,7 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
         )
 
 
-def _check_module(part: Part, found: Match) -> None:
+def _check_module(part: WeightsFile, found: Match) -> None:
     """Raise ``ValueError`` unless this part of a model of several modules will be whole."""
     pickled = next(part.folder.glob("*model*.bin"), None)
     if pickled and not part.saved:

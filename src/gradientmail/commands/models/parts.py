@@ -26,7 +26,7 @@ CLASS_NAME = re.compile(r"_[A-Z]\w*$")
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class WeightsFile:
     """One file of weights, or the shards of one."""
 
     folder: Path
@@ -77,7 +77,7 @@ def listed_folders(folder: Path) -> Iterator[Path]:
             yield from listed_folders(inner)
 
 
-def find_parts(folder: Path, contents: Contents) -> list[Part]:
+def find_parts(folder: Path, contents: Contents) -> list[WeightsFile]:
     """Divide the run's tensors among a model's parts. The last is the one at the folder's top.
 
     A subfolder or a further file gets the module that it is named after, if it holds that module's
@@ -88,7 +88,7 @@ def find_parts(folder: Path, contents: Contents) -> list[Part]:
     listed = list(listed_folders(folder))
     top = _saved_in(weight_files(folder))
     top_names = _names(top)
-    parts: list[Part] = []
+    parts: list[WeightsFile] = []
     for path in dict.fromkeys([*listed, *sorted(folder.iterdir())]):
         is_file = path.suffix == ".safetensors" and path.stem != "model"
         name = path.stem if is_file else CLASS_NAME.sub("", path.name)
@@ -100,15 +100,15 @@ def find_parts(folder: Path, contents: Contents) -> list[Part]:
             continue
         names = _take_module(rest, prefixes, _names(saved))
         if is_file and names:
-            parts.append(Part(folder, path.stem, saved, names))
+            parts.append(WeightsFile(folder, path.stem, saved, names))
         elif names or path in listed:
-            parts.append(Part(path, stem_in(path), saved, names))
+            parts.append(WeightsFile(path, stem_in(path), saved, names))
     # A tensor that several modules share may be saved with only one of them.
     placed = {name for part in parts for name in part.names}
     for name in [name for name in rest if rest[name] in placed]:
         if top_names.isdisjoint(end for _, end in splits(name)):
             del rest[name]
-    return [*parts, Part(folder, stem_in(folder), top, _take(rest, ""))]
+    return [*parts, WeightsFile(folder, stem_in(folder), top, _take(rest, ""))]
 
 
 def _saved_in(files: Sequence[Path]) -> list[SavedTensor]:
@@ -142,7 +142,7 @@ def _take_module(
 def _take(rest: dict[str, str], prefix: str) -> dict[str, str]:
     """Remove the names with this prefix from ``rest``, which maps each to the name in the run.
 
-    The two differ for a tied tensor. The result has the form of ``Part.names``.
+    The two differ for a tied tensor. The result has the form of ``WeightsFile.names``.
     """
     taken: dict[str, str] = {}
     for name in [name for name in rest if name.startswith(prefix)]:

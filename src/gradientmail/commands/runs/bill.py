@@ -34,7 +34,7 @@ from gradientmail.utils.slices import whole_schema
 MONTH_HOURS = 730
 MONTH_SECONDS = MONTH_HOURS * 3600.0
 OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every", "keep_every")
-"""The fields that ``Workload`` shares with ``DiLoCo``."""
+"""The fields that ``PlannedRun`` shares with ``DiLoCo``."""
 
 OLDER_VERSIONS = 3
 """A run keeps this many older versions by default. With ``keep_every`` they grow without end."""
@@ -45,7 +45,7 @@ AGGREGATOR_MISSES = 1.5
 
 
 @dataclass(frozen=True)
-class Workload:
+class PlannedRun:
     """The size, speed and options of a planned run, from which its requests and cost follow.
 
     The fields that take part in ``==`` are the keys of ``doctor --json``.
@@ -95,13 +95,13 @@ class Workload:
         equal = (TensorSpec(str(index), self.dtype, shape) for index in range(self.fragments))
         return costs_of(cut_into_fragments(self.schema or tuple(equal), options), options)
 
-    def of_model(self, schema: Schema) -> "Workload":
+    def of_model(self, schema: Schema) -> "PlannedRun":
         """This workload for these tensors."""
         dtype = max(schema, key=lambda spec: spec.count).dtype
         parameters = sum(spec.count for spec in schema)
         return replace(self, schema=schema, parameters=parameters, dtype=dtype)
 
-    def with_options(self, options: DiLoCo) -> "Workload":
+    def with_options(self, options: DiLoCo) -> "PlannedRun":
         """This workload with the options that a new run would make of ``options``."""
         if self.schema:
             options = resolve(options, self.schema)
@@ -115,12 +115,12 @@ class Workload:
         return replace(self, options=options, **own)
 
 
-def workload_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
+def workload_of(run: Run, records: Sequence[RoundRecord]) -> PlannedRun:
     """The workload of an existing run, with the most nodes and the last step time of ``records``.
 
     What the records do not show keeps its default.
     """
-    usual = Workload()
+    usual = PlannedRun()
     step_times = [record.estimates.step for record in records if record.estimates.step]
     real = period_steps(records, len(run.fragments)) if run.schedule.adaptive else None
     schema = whole_schema(spec for fragment in run.fragments for spec in fragment.specs)
@@ -133,7 +133,7 @@ def workload_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
     )
 
 
-def over_a_month(workload: Workload) -> Workload:
+def over_a_month(workload: PlannedRun) -> PlannedRun:
     """``workload`` with the mean sync interval of its first month in a bucket, which prices extend.
 
     The overhead may lengthen it further. That depends on the device, so the bill leaves it out.
@@ -187,13 +187,13 @@ class Requests:
     stored_bytes: float = 0.0
 
 
-def requests_of(workload: Workload) -> Requests:
+def requests_of(workload: PlannedRun) -> Requests:
     """The requests and bytes of the mean round."""
     rounds = (astuple(_requests(workload, part)) for part in workload.costs.parts)
     return Requests(*map(fmean, zip(*rounds, strict=True)))
 
 
-def _requests(workload: Workload, part: Sizes) -> Requests:
+def _requests(workload: PlannedRun, part: Sizes) -> Requests:
     """The requests and bytes of a round whose fragment has the sizes ``part``."""
     beats = workload.nodes * workload.round_seconds / workload.lease_every
     _, received_bytes = workload.costs.moved(part, workload.nodes)
@@ -208,7 +208,7 @@ def _requests(workload: Workload, part: Sizes) -> Requests:
     )
 
 
-def _round_puts(workload: Workload, part: Sizes) -> float:
+def _round_puts(workload: PlannedRun, part: Sizes) -> float:
     deltas = (
         workload.nodes - 1 if workload.costs.is_thin else workload.nodes
     )  # less the aggregator's own
@@ -217,7 +217,7 @@ def _round_puts(workload: Workload, part: Sizes) -> float:
     return deltas * _puts(part.delta) + commit + records
 
 
-def _round_lists(workload: Workload) -> float:
+def _round_lists(workload: PlannedRun) -> float:
     sweeps = 3 / (
         4 * workload.fragments
     )  # a thorough sweep lists three times in four sync intervals
@@ -226,7 +226,7 @@ def _round_lists(workload: Workload) -> float:
     return sweeps + leases
 
 
-def _round_gets(workload: Workload, part: Sizes) -> float:
+def _round_gets(workload: PlannedRun, part: Sizes) -> float:
     followers = workload.nodes - 1
     per_follower = FOLLOWER_MISSES + 1 + _gets(part.read)
     quiet = quiet_pause(
@@ -239,7 +239,7 @@ def _round_gets(workload: Workload, part: Sizes) -> float:
     return followers * per_follower + aggregator_misses + aggregator_reads
 
 
-def _stored_bytes(workload: Workload, part: Sizes) -> float:
+def _stored_bytes(workload: PlannedRun, part: Sizes) -> float:
     if workload.full_every:
         # With incremental commits, a version takes a full one and half the updates until the next.
         version = part.theta + part.update * workload.full_every / 2
@@ -252,12 +252,12 @@ def _stored_bytes(workload: Workload, part: Sizes) -> float:
     return (initial + older + newest) * workload.fragments + 2 * workload.nodes * part.delta
 
 
-def uploaded_bytes(workload: Workload) -> float:
+def uploaded_bytes(workload: PlannedRun) -> float:
     """What a round uploads, which in the long run is what it deletes."""
     return fmean(workload.costs.moved(part, workload.nodes)[0] for part in workload.costs.parts)
 
 
-def link_megabits(workload: Workload) -> tuple[float, float]:
+def link_megabits(workload: PlannedRun) -> tuple[float, float]:
     """The Mbit/s that a follower and the aggregator need to keep up with the rounds.
 
     Each figure is for the busier direction, upload or download.
@@ -274,7 +274,7 @@ def link_megabits(workload: Workload) -> tuple[float, float]:
     return to_megabits * follower, to_megabits * max(aggregator_up, aggregator_down)
 
 
-def monthly_dollars(workload: Workload, prices: Prices) -> dict[str, float]:
+def monthly_dollars(workload: PlannedRun, prices: Prices) -> dict[str, float]:
     """Dollars for 730 hours of training, by billing item."""
     per_round = requests_of(workload)
     rounds = MONTH_SECONDS / workload.round_seconds

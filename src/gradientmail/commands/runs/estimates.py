@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from gradientmail.commands.runs import bill, links
-from gradientmail.commands.runs.bill import Prices, Workload
+from gradientmail.commands.runs.bill import PlannedRun, Prices
 from gradientmail.commands.runs.conditions import conditions_in
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
@@ -15,17 +15,17 @@ STAGED_FRAGMENTS = 3
 """A GPU holds up to two incoming fragments, and the copy of an outgoing one."""
 
 
-def gpu_bytes(workload: Workload) -> int:
+def gpu_bytes(workload: PlannedRun) -> int:
     """The GPU memory that a node of one rank needs in addition to its training's."""
     return STAGED_FRAGMENTS * max(part.theta for part in workload.costs.parts)
 
 
-def job_intervals(workload: Workload, steps: int) -> float:
+def job_intervals(workload: PlannedRun, steps: int) -> float:
     """The sync intervals of a job in which one machine would make this many ``steps``."""
     return steps / workload.nodes / workload.sync_every
 
 
-def lines_of_job(workload: Workload, steps: int) -> Iterator[str]:
+def lines_of_job(workload: PlannedRun, steps: int) -> Iterator[str]:
     """What to expect of a job in which one machine would make this many ``steps``."""
     intervals = job_intervals(workload, steps)
     yield (
@@ -37,7 +37,7 @@ def lines_of_job(workload: Workload, steps: int) -> Iterator[str]:
 
 
 def as_fields(
-    workload: Workload, costs: dict[str, float], memory: MemoryPlanned
+    workload: PlannedRun, costs: dict[str, float], memory: MemoryPlanned
 ) -> dict[str, object]:
     """The estimates as keys of ``doctor --json``. ``costs`` are a month's dollars by item."""
     internal = ("schema", "options", "quick_poll", "over_ssh")
@@ -57,7 +57,7 @@ def as_fields(
 
 
 def as_lines(
-    workload: Workload, costs: dict[str, float] | None, memory: MemoryPlanned
+    workload: PlannedRun, costs: dict[str, float] | None, memory: MemoryPlanned
 ) -> Iterator[str]:
     """The estimates as text. ``costs`` are a month's dollars by item, if the store has prices."""
     requests = bill.requests_of(workload)
@@ -77,7 +77,7 @@ def as_lines(
     )
     if costs is not None:
         yield from _lines_of_bill(workload, costs)
-    if workload == links.adapted(Workload().with_options(DiLoCo.auto())):
+    if workload == links.adapted(PlannedRun().with_options(DiLoCo.auto())):
         yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
     where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
     fragments = counted(workload.fragments, "fragment")
@@ -88,7 +88,7 @@ def as_lines(
     )
 
 
-def _lines_of_bill(workload: Workload, costs: dict[str, float]) -> Iterator[str]:
+def _lines_of_bill(workload: PlannedRun, costs: dict[str, float]) -> Iterator[str]:
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
     yield "if the store charges per request and per gigabyte. To change the prices, see --help."

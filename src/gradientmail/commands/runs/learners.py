@@ -97,7 +97,7 @@ class LearnerStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Fleet:
+class NodeRecords:
     """What a run's mailbox holds about its nodes, apart from the rounds."""
 
     beats: Mapping[str, Beat] = field(default_factory=dict)
@@ -142,7 +142,7 @@ def gaps_of(records: Sequence[RoundRecord]) -> list[float]:
     return [max(end - start, 0.0) for start, end in pairwise(times)]
 
 
-async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> Fleet:
+async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> NodeRecords:
     """Read the nodes' records, and their heartbeats among the keys ``leases``."""
     beats = await read_beats(exchange, leases)
     journal = await list_journal(exchange)
@@ -152,10 +152,10 @@ async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> Fleet:
     histories = histories_of(journal, departures, holders)
     last = filter(None, (history.departure for history in histories.values()))
     absences = await read_departures(exchange, last)
-    return Fleet(beats, out_among(leases), journal, departures, histories, absences)
+    return NodeRecords(beats, out_among(leases), journal, departures, histories, absences)
 
 
-def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus, ...]:
+def learners_of(fleet: NodeRecords, rounds: Rounds, now: float) -> tuple[LearnerStatus, ...]:
     """The nodes that hold a lease, are in the recent rounds, are out or are missed, by name."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
     for record in rounds.recent:
@@ -192,7 +192,7 @@ def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus
 
 
 def _with_watchers(
-    evidence: Mapping[str, Evidence], fleet: Fleet, last_rounds: Mapping[str, int]
+    evidence: Mapping[str, Evidence], fleet: NodeRecords, last_rounds: Mapping[str, int]
 ) -> dict[str, Evidence]:
     """Mark the nodes that were still there when a live node that keeps the journal joined."""
     joins = {name: join.round for name in evidence if (join := fleet.history_of(name).joined)}
@@ -218,7 +218,12 @@ def names_in(record: RoundRecord) -> set[str]:
 
 
 def _evidence(
-    name: str, fleet: Fleet, rounds: Rounds, merged: Contributions, last_round: int, now: float
+    name: str,
+    fleet: NodeRecords,
+    rounds: Rounds,
+    merged: Contributions,
+    last_round: int,
+    now: float,
 ) -> Evidence:
     history = fleet.history_of(name)
     departure = fleet.absences.get(name)
@@ -257,7 +262,7 @@ def _round_at(time: float, rounds: Rounds) -> int:
 
 
 def _learner(
-    name: str, node: Evidence, fleet: Fleet, rounds: Rounds, merged: Contributions, now: float
+    name: str, node: Evidence, fleet: NodeRecords, rounds: Rounds, merged: Contributions, now: float
 ) -> LearnerStatus:
     case, state = classify(node)
     departure = fleet.absences.get(name)

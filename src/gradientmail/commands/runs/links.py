@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from gradientmail.commands.runs.bill import Workload
+from gradientmail.commands.runs.bill import PlannedRun
 from gradientmail.events.base import shown_seconds
 from gradientmail.features.options.auto import THIN
 from gradientmail.features.timing import period
@@ -22,7 +22,7 @@ class Alternative:
     limit: str
 
 
-def limit_of(workload: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
+def limit_of(workload: PlannedRun, up: float, down: float, *, merger: bool = False) -> period.Limit:
     """The sync interval at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
     node = period.Capacity(
         MEGABIT_BYTES * up, MEGABIT_BYTES * down, workload.shortest_poll, workload.step_seconds
@@ -30,7 +30,7 @@ def limit_of(workload: Workload, up: float, down: float, *, merger: bool = False
     return workload.costs.limit(node, workload.nodes, has_merger=merger, over_ssh=workload.over_ssh)
 
 
-def adapted(workload: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
+def adapted(workload: PlannedRun, up: float = math.inf, down: float = math.inf) -> PlannedRun:
     """``workload`` with the longer sync interval that its run would choose, if it is adaptive."""
     steps = round(limit_of(workload, up, down).seconds / workload.step_seconds)
     return (
@@ -40,7 +40,7 @@ def adapted(workload: Workload, up: float = math.inf, down: float = math.inf) ->
     )
 
 
-def choices(workload: Workload, up: float, down: float) -> list[Alternative]:
+def choices(workload: PlannedRun, up: float, down: float) -> list[Alternative]:
     """Three ways to run, and a fourth over ssh. Incremental commits make the first two equal."""
     thin = replace(workload, **THIN)
     in_bucket = replace(thin, over_ssh=False)

@@ -9,8 +9,8 @@ from itertools import pairwise
 from typing import Literal
 
 from gradientmail.commands.runs.learners import (
-    Fleet,
     LearnerStatus,
+    NodeRecords,
     Rounds,
     gaps_of,
     learners_of,
@@ -25,7 +25,7 @@ from gradientmail.features.departures.node_histories import MERGES
 from gradientmail.features.departures.node_states import PAUSE_SECONDS
 from gradientmail.features.job.holdings import CountReason
 from gradientmail.features.job.keys import END, early_stop_key, parse_stop_key
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import sound_round
@@ -72,7 +72,7 @@ class Overview:
     joined_at: float
     """When the first of the present nodes joined; 0 if unknown."""
     leases: Sequence[str]
-    fleet: Fleet
+    fleet: NodeRecords
     learners: tuple[LearnerStatus, ...]
     progress: float | None
     """The share of ``total_samples`` that is committed; None without that option."""
@@ -185,7 +185,7 @@ async def read_overview(
     )
 
 
-async def _ledger(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> Ledger:
+async def _ledger(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> JobLedger:
     """Return the run's ledger as of the last of these ``records``."""
     newest = range(records[-1].round + 1)[-len(run.fragments) :] if records else ()
     known = {record.round for record in records}
@@ -193,14 +193,14 @@ async def _ledger(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) 
     return run.ledger([*others, *records])
 
 
-def _was_interrupted(fleet: Fleet, learners: Sequence[LearnerStatus]) -> bool:
+def _was_interrupted(fleet: NodeRecords, learners: Sequence[LearnerStatus]) -> bool:
     """Whether a node has failed or gone silent, or the last one to leave was preempted."""
     is_preempted = any(last.reason == "preempted" for last in fleet.departures[-1:])
     return is_preempted or any(node.absence in ("failed", "silent") for node in learners)
 
 
 def _age_by_slow_aggregator(
-    newest: RoundRecord, fleet: Fleet, learners: Sequence[LearnerStatus], now: float
+    newest: RoundRecord, fleet: NodeRecords, learners: Sequence[LearnerStatus], now: float
 ) -> float | None:
     """The newest round's age at its aggregator's last heartbeat, if that node's clock is behind.
 
@@ -217,7 +217,7 @@ def _age_by_slow_aggregator(
 
 
 async def _earlier_records(
-    exchange: Exchange, records: Sequence[RoundRecord], fleet: Fleet
+    exchange: Exchange, records: Sequence[RoundRecord], fleet: NodeRecords
 ) -> list[RoundRecord]:
     """Sample over ``PAUSE_SECONDS`` before ``records``, if a lease's holder is in none of them."""
     gaps = gaps_of(records)

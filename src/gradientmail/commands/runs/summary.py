@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Literal
 
 from gradientmail.commands.runs.best import best_of
-from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
+from gradientmail.commands.runs.learners import NodeRecords, Rounds, learners_of
 from gradientmail.commands.runs.overview import Phase, read_overview
 from gradientmail.commands.runs.records import read_records, shown_progress
 from gradientmail.commands.runs.trials import Score, settings_of
@@ -136,7 +136,7 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
 async def _lease_holders(exchange: Exchange, now: float) -> tuple[str, ...]:
     """The live nodes of a run that has no readable rounds."""
     beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
-    learners = learners_of(Fleet(beats), Rounds([], fragments=1), now)
+    learners = learners_of(NodeRecords(beats), Rounds([], fragments=1), now)
     return tuple(node.learner for node in learners if node.is_alive)
 
 

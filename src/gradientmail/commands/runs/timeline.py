@@ -6,7 +6,7 @@ from itertools import pairwise
 from statistics import fmean
 from typing import NamedTuple
 
-from gradientmail.commands.runs.learners import Fleet, gaps_of
+from gradientmail.commands.runs.learners import NodeRecords, gaps_of
 from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.records import RECENT
 from gradientmail.events.base import shown_seconds
@@ -44,7 +44,7 @@ class Happening(NamedTuple):
 
 
 async def read_timeline(
-    exchange: Exchange, fleet: Fleet, records: Sequence[RoundRecord]
+    exchange: Exchange, fleet: NodeRecords, records: Sequence[RoundRecord]
 ) -> tuple[list[Happening], int]:
     """Return up to ``MOST_EVENTS`` events in order, and the number of those that are left out."""
     events = [*_recorded(exchange.run_id, fleet), *_in_rounds(records)]
@@ -68,7 +68,7 @@ async def _changes(exchange: Exchange) -> list[Happening]:
     ]
 
 
-def _recorded(run_id: str, fleet: Fleet) -> Iterator[Happening]:
+def _recorded(run_id: str, fleet: NodeRecords) -> Iterator[Happening]:
     joins = {entry.token: entry for entry in fleet.journal if entry.kind == JOINED}
     for departure in fleet.departures:
         number, rank = end_of(departure.round, joins.get(departure.token))

@@ -5,7 +5,7 @@ import hashlib
 import os
 from collections.abc import Sequence
 
-from gradientmail.commands.stores.trial import Trial
+from gradientmail.commands.stores.trial import StoreTrial
 from gradientmail.events.base import shown_rate
 
 RACES = 6
@@ -27,14 +27,14 @@ class BrokenGuarantee(Exception):
         self.advice = advice
 
 
-async def reachable(store: Trial) -> str:
+async def reachable(store: StoreTrial) -> str:
     """The store answers."""
     if await store.get("nothing") is not None:
         raise BrokenGuarantee("an object with a new random name already exists")
     return "it answers"
 
 
-async def read_and_write(store: Trial) -> str:
+async def read_and_write(store: StoreTrial) -> str:
     """The credentials allow put, get, list and delete."""
     for data in (b"{}", b""):
         name = f"write-{len(data)}"
@@ -49,7 +49,7 @@ async def read_and_write(store: Trial) -> str:
     return "put, get, list and delete are allowed"
 
 
-async def create_once(store: Trial) -> str:
+async def create_once(store: StoreTrial) -> str:
     """An object is created only once, by writers in sequence and by racing ones."""
     await store.put("once", b"first")
     is_created_again = await store.put("once", b"second", store.reader)
@@ -77,7 +77,7 @@ async def create_once(store: Trial) -> str:
     return f"{RACES} races of {RACERS}, one winner each"
 
 
-async def read_after_write(store: Trial) -> str:
+async def read_after_write(store: StoreTrial) -> str:
     """Another reader sees a new object at once, even if it has just found the key missing."""
     for number in range(10):
         name = f"read/{number:03d}"
@@ -96,7 +96,7 @@ async def read_after_write(store: Trial) -> str:
     return "seen at once by another reader"
 
 
-async def list_after_write(store: Trial) -> str:
+async def list_after_write(store: StoreTrial) -> str:
     """Listings reflect writes and deletions at once."""
     expected: list[str] = []
     for number in range(10):
@@ -110,7 +110,7 @@ async def list_after_write(store: Trial) -> str:
     return "listings follow writes and deletions at once"
 
 
-async def ordered(store: Trial) -> str:
+async def ordered(store: StoreTrial) -> str:
     """Listings are complete and in byte order, and they honor ``after``."""
     # No two names differ only in case, because macOS, SMB and exFAT ignore case.
     names = [f"order/{name}" for name in ("a/b", "a-b", "a.b", "a0", "C", "b/1", "b/10", "b/9")]
@@ -122,7 +122,7 @@ async def ordered(store: Trial) -> str:
     return "complete, in byte order, starts after a given key"
 
 
-async def many_keys(store: Trial, count: int) -> str:
+async def many_keys(store: StoreTrial, count: int) -> str:
     """A listing of several pages is complete, and one call can delete all of its keys."""
     names = sorted(f"many/{number:05d}" for number in range(count))
     unwritten = iter(names)
@@ -143,7 +143,7 @@ async def many_keys(store: Trial, count: int) -> str:
     return f"{count} keys listed and deleted"
 
 
-async def large_object(store: Trial, nbytes: int) -> str:
+async def large_object(store: StoreTrial, nbytes: int) -> str:
     """A payload comes back unchanged."""
     data = os.urandom(nbytes)
     clock = asyncio.get_running_loop().time

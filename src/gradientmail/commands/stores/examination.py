@@ -11,7 +11,7 @@ from typing import Literal
 from gradientmail.commands.base import UNREACHED
 from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.checks import BrokenGuarantee
-from gradientmail.commands.stores.trial import Trial
+from gradientmail.commands.stores.trial import StoreTrial
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import GradientMailError, MailboxRefused, ProtocolError
 from gradientmail.mailbox.base import Caution, Cautious, Mailbox
@@ -26,7 +26,7 @@ QUOTA_SHARE = 0.1
 """The listing test uses at most this share of a store's quota of requests."""
 MORE_TIME = "allow more with --seconds"
 
-type Check = Callable[[Trial], Awaitable[str]]
+type Check = Callable[[StoreTrial], Awaitable[str]]
 
 ESSENTIAL: dict[str, Check] = {
     "reachable": checks.reachable,
@@ -99,7 +99,7 @@ class Examination:
 
 async def examine(writer: Mailbox, reader: Mailbox, extent: Extent) -> Examination:
     """Examine two instances of one store. Even if cancelled, remove what the checks wrote."""
-    store = Trial(writer, reader)
+    store = StoreTrial(writer, reader)
     try:
         found = await _checked(store, extent)
     except BaseException:
@@ -109,7 +109,7 @@ async def examine(writer: Mailbox, reader: Mailbox, extent: Extent) -> Examinati
     return found
 
 
-async def _checked(store: Trial, extent: Extent) -> Examination:
+async def _checked(store: StoreTrial, extent: Extent) -> Examination:
     """Run every check in turn. If one of the first two fails, the rest would only fail too."""
     chosen = ESSENTIAL | {
         "many keys": partial(_many_keys, most=extent.keys),
@@ -135,7 +135,7 @@ async def _checked(store: Trial, extent: Extent) -> Examination:
     return found
 
 
-async def _tried(store: Trial, name: str, check: Check, limit: float) -> Finding:
+async def _tried(store: StoreTrial, name: str, check: Check, limit: float) -> Finding:
     """Run one check, and turn any outcome into a finding."""
     if limit <= 0:
         return Finding(name, "skipped", "no time was left", MORE_TIME)
@@ -159,14 +159,14 @@ def no_answer(check: str, seconds: float) -> Finding:
     return Finding(check, "fault", f"no answer within {seconds:.0f} s", UNREACHED)
 
 
-async def _many_keys(store: Trial, most: int) -> str:
+async def _many_keys(store: StoreTrial, most: int) -> str:
     """Each key costs a request, so a store with a quota gets fewer."""
     quota = description_of(store.writer).find_quota(False)
     affordable = most if quota is None else math.ceil(QUOTA_SHARE * quota.requests)
     return await checks.many_keys(store, min(most, affordable))
 
 
-async def _look_for_run(store: Trial) -> str:
+async def _look_for_run(store: StoreTrial) -> str:
     if await store.until_answered(partial(find_manifest, Exchange(store.reader))):
         return "one is here already: sessions with this address will join it"
     try:
@@ -176,7 +176,7 @@ async def _look_for_run(store: Trial) -> str:
     return "none is here yet: the first session will create it"
 
 
-async def _latencies(store: Trial, samples: int) -> list[Latency]:
+async def _latencies(store: StoreTrial, samples: int) -> list[Latency]:
     """Time each operation ``samples`` times, one call at a time."""
     clock = asyncio.get_running_loop().time
     milliseconds: dict[str, list[float]] = {}
@@ -215,7 +215,7 @@ def finding_of(caution: Caution) -> Finding:
     return Finding(caution.subject, state, caution.detail, caution.advice)
 
 
-async def _cleaned(store: Trial, max_wait: float) -> list[Finding]:
+async def _cleaned(store: StoreTrial, max_wait: float) -> list[Finding]:
     """Remove the checks' objects. There are findings if any may remain."""
     left = Finding(
         "tidy", "warning", f"test objects may remain under {store.folder}", "remove them"

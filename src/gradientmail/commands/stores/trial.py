@@ -14,7 +14,7 @@ PAUSE_SECONDS = 0.5
 """Seconds to wait before retrying a call to an unavailable store."""
 
 
-class Trial:
+class StoreTrial:
     """The operations of a mailbox below ``doctor-{random}/``, which no node reads.
 
     Writes go to one instance of the store and reads to another, so that a cache in one cannot hide

@@ -32,7 +32,7 @@ MOST_DATA = 16
 """A record keeps the positions of this many data sets that have no goal."""
 
 
-class Ledger:
+class JobLedger:
     """What a run holds, given the newest record of each of its fragments."""
 
     def __init__(
@@ -53,10 +53,10 @@ class Ledger:
         self.holdings = [(is_known and one and one.holds) or unknown for one in self.records]
         """What each fragment holds."""
 
-    def after(self, record: RoundRecord) -> "Ledger":
+    def after(self, record: RoundRecord) -> "JobLedger":
         """Return the ledger that includes ``record``."""
         records = [*filter(None, self.records), record]
-        return Ledger(records, len(self.records), self.first, self.total)
+        return JobLedger(records, len(self.records), self.first, self.total)
 
     # What the run holds
 
@@ -197,10 +197,10 @@ class Ledger:
         return tuple(entries)
 
 
-def ledger_of(run: ConfiguredRun, records: Iterable[RoundRecord]) -> Ledger:
+def ledger_of(run: ConfiguredRun, records: Iterable[RoundRecord]) -> JobLedger:
     """Return what a run holds, given the newest of its ``records`` for each fragment."""
     first = JobManifest.of(run.manifest).samples
-    return Ledger(records, len(run.fragments), first, run.algorithm.total_samples)
+    return JobLedger(records, len(run.fragments), first, run.algorithm.total_samples)
 
 
 def _first_reason(holdings: Iterable[Holding]) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Container
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.features.job.counts import JobCounts
 from gradientmail.features.job.fields import JobRound
-from gradientmail.features.job.ledger import ALMOST, Ledger
+from gradientmail.features.job.ledger import ALMOST, JobLedger
 
 
 class Length:
@@ -15,7 +15,7 @@ class Length:
     have shown. Schedules follow it. Only the ledger says that the run is finished.
     """
 
-    def __init__(self, ledger: Ledger, counts: JobCounts) -> None:
+    def __init__(self, ledger: JobLedger, counts: JobCounts) -> None:
         self.ledger = ledger
         self.total = ledger.total
         self._counts = counts

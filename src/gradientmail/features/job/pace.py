@@ -8,7 +8,7 @@ import math
 from collections import deque
 from statistics import fmean
 
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 
 LEAD = 0.01
 """A node halts if its data leads by this share, and by what the others gain in three intervals."""
@@ -18,7 +18,7 @@ CREDIT_SECONDS = 0.5
 """A node may make up for this much time in which it was slower than its pace."""
 
 
-def share_left(ledger: Ledger, cursor: str) -> float:
+def share_left(ledger: JobLedger, cursor: str) -> float:
     """Return the share of a data set that a fragment lacks on average, since the pacing began."""
     goal = ledger.goals[cursor]
     lacking = fmean(goal.lacking(holding.spans_of(cursor)) for holding in ledger.holdings)
@@ -33,14 +33,14 @@ class Pace:
         """The cursor of the other data set that has the most left; None if all are complete."""
         self.is_limiting = False
         """Whether the node has had to wait lately."""
-        self._ledger: Ledger | None = None
+        self._ledger: JobLedger | None = None
         self._history = deque[tuple[float, float]](maxlen=max(3 * fragments, 8))
         """The time of each recent commit, and the share that the slowest had left."""
         self._per_second = math.inf
         self._positions = 0
         self._free_at = 0.0
 
-    def delay(self, ledger: Ledger, own: str, positions: int, now: float) -> float:
+    def delay(self, ledger: JobLedger, own: str, positions: int, now: float) -> float:
         """Return the seconds to wait, after a running count of ``positions`` of ``own`` data."""
         if ledger is not self._ledger:
             self._ledger = ledger
@@ -54,7 +54,7 @@ class Pace:
         self.is_limiting = free_at > now - CREDIT_SECONDS
         return self._free_at - now
 
-    def _rate(self, ledger: Ledger, own: str, now: float) -> float:
+    def _rate(self, ledger: JobLedger, own: str, now: float) -> float:
         shares = {cursor: share_left(ledger, cursor) for cursor in ledger.goals}
         own_left = shares.pop(own)
         slowest = max(shares, key=shares.__getitem__)

@@ -16,7 +16,7 @@ from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.core.syncer.polling.ending import Lifespan
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.features.job.keys import END, out_among
-from gradientmail.features.job.ledger import Ledger, ledger_of
+from gradientmail.features.job.ledger import JobLedger, ledger_of
 from gradientmail.features.job.seals import RoundSealed, SealingExchange
 from gradientmail.features.job.stop_requests import StopRequests
 from gradientmail.features.options.run import ConfiguredRun
@@ -48,7 +48,7 @@ class RunEnd(Lifespan):
         """The round that is known to be sealed."""
 
     @property
-    def ledger(self) -> Ledger:
+    def ledger(self) -> JobLedger:
         """What the run holds, by its newest records."""
         if self._ledger.latest is not self._commit_log.latest:
             self._ledger = ledger_of(self._run, self._commit_log.history.values())

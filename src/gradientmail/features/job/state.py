@@ -8,7 +8,7 @@ from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.features.job.counts import JobCounts
 from gradientmail.features.job.fields import LoopState
-from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.job.ledger import JobLedger
 from gradientmail.features.job.length import Length
 from gradientmail.features.job.stop_reasons import INTERRUPTIONS, RUN_IS_OVER, StopReason
 
@@ -80,7 +80,7 @@ class JobState:
 
     # From the learner
     counts: JobCounts = field(default_factory=lambda: JobCounts(fragments=0))
-    length: Length = field(default_factory=lambda: Length(Ledger((), 1, 0, None), JobCounts(1)))
+    length: Length = field(default_factory=lambda: Length(JobLedger((), 1, 0, None), JobCounts(1)))
     process: int = field(default_factory=lambda: secrets.randbits(24))
     """Tells this process's running count of samples from that of an earlier one."""
     loop: LoopState | None = None
@@ -115,7 +115,7 @@ class JobState:
     is_out: bool = False
     """Whether ``gradientmail stop --node`` has removed this node from the run."""
 
-    def begin(self, ledger: Ledger) -> None:
+    def begin(self, ledger: JobLedger) -> None:
         """Start from the run's ``ledger``. Call it after ``SharedState.begin``."""
         self.counts = JobCounts(len(self.shared.anchors), ledger.total)
         self.shared.counts = self.counts

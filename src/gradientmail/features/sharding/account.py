@@ -20,7 +20,7 @@ LAST_GRANTS = 3
 """A node's remaining work is split into this many grants, so that the nodes end together."""
 
 
-class Moment(NamedTuple):
+class RunPoint(NamedTuple):
     """A point in a run, measured in seconds, rounds and progress."""
 
     seconds: float
@@ -35,7 +35,7 @@ class Account:
     It sizes the next grant by the loader's throughput. Used on the background thread.
     """
 
-    def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: Moment) -> None:
+    def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: RunPoint) -> None:
         self.grant_queue = grant_queue
         self.chain = chain
         self.loop = loop
@@ -73,7 +73,7 @@ class Account:
         is_all_given = grant_queue.bounds is not None and grant_queue.bounds.is_all_given
         return grant_queue.drawn >= grant_queue.refill_at and not is_all_given
 
-    def wanted(self, now: Moment, claim_seconds: float, live: int) -> int:
+    def wanted(self, now: RunPoint, claim_seconds: float, live: int) -> int:
         """Return the size of the next grant.
 
         Durations are computed as multiples of the time since the account was opened.

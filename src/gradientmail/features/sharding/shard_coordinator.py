@@ -23,7 +23,7 @@ from gradientmail.features.metrics.best import best_of
 from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.queues.keys import QUEUE_OPEN
 from gradientmail.features.sharding import claims
-from gradientmail.features.sharding.account import Account, Moment
+from gradientmail.features.sharding.account import Account, RunPoint
 from gradientmail.features.sharding.catalog import CatalogEntry
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.cursors import Chain, Cursor, Grant
@@ -141,9 +141,9 @@ class ShardCoordinator:
     def _wake(self) -> None:
         self._notify(self._woken.set)
 
-    def _now(self) -> Moment:
+    def _now(self) -> RunPoint:
         progress = self._job.progress() or 0.0
-        return Moment(self._context.clock.now(), self._context.poller.next_round, progress)
+        return RunPoint(self._context.clock.now(), self._context.poller.next_round, progress)
 
     async def run(self) -> None:
         """Serve claims and catalog queries until the node ends."""
@@ -314,7 +314,7 @@ class ShardCoordinator:
         positions = (ledger.total - ledger.samples) / grant_queue.samples_per_position
         return replace(cursor, stop=claims.stop_by_count(cursor, done, positions))
 
-    def _worth_taking(self, account: Account, now: Moment) -> int:
+    def _worth_taking(self, account: Account, now: RunPoint) -> int:
         """Return how many positions a live node must have left for this one to share them."""
         grant_queue = account.grant_queue
         per_second = grant_queue.trained / max(now.seconds - account.opened.seconds, 1e-9)

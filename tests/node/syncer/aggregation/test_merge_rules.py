@@ -14,7 +14,7 @@ from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo, Spectral, events
 from gradientmail.backend import NumpyBackend
-from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
+from gradientmail.commands.runs.learners import NodeRecords, Rounds, learners_of
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import RoundRecord
@@ -60,7 +60,7 @@ def statuses(world):
         RoundRecord.from_bytes(json.dumps(record).encode()) for record in records(world.archive)
     ]
     rounds = Rounds(found, world.algorithm.fragments)
-    return {status.learner: status for status in learners_of(Fleet(), rounds, 0.0)}
+    return {status.learner: status for status in learners_of(NodeRecords(), rounds, 0.0)}
 
 
 @pytest.mark.parametrize(("warmup", "least", "most"), [(None, 0.96, 1.0), (0, 0.0, 0.9)])
