@@ -39,6 +39,7 @@ FOLDERS = {
     "session/ranks": {"torch"},
     "integrations": {
         "accelerate",
+        "huggingface_hub",
         "lightning",
         "peft",
         "pytorch_lightning",
@@ -90,7 +91,7 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
         yield f"imports {top}, which is not a dependency"
     if name in ("os.environ", "os.environb", "os.getenv"):
         yield f"imports {name}: no module reads the environment"
-    if path.is_relative_to(PACKAGE / "node/learner") and top in ("asyncio", "threading", "socket"):
+    if path.is_relative_to(PACKAGE / "core/learner") and top in ("asyncio", "threading", "socket"):
         yield f"imports {top}: the training half does no I/O and knows no event loop"
 
 
@@ -114,7 +115,7 @@ def test_other_packages_are_imported_only_in_their_places() -> None:
         ("backend/__init__.py", "import_module('torch')", "only backend/torch/chunks.py"),
         ("run.py", "import requests", "not a dependency"),
         ("run.py", "from os import environ", "environment"),
-        ("node/learner/learner.py", "import asyncio", "no event loop"),
+        ("core/learner/learner.py", "import asyncio", "no event loop"),
     ],
 )
 def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> None:
@@ -141,6 +142,8 @@ def test_the_environment_is_read_only_for_credentials() -> None:
         "node/slurm.py: environ",  # Slurm's ids, which name a node
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
+        "mailbox/s3/client.py: environ",
+        "mailbox/s3/hugging_face.py: environ",  # the address of a stand-in
         "session/lateness.py: environ",  # the rank, before there is a process group
     }
 

@@ -148,7 +148,7 @@ def rates_after_a_pause(habit, step, *, is_recorded):
         with session_of(fast, "fast") as other:
             fast.train(other, lambda: is_recorded or note_states(other, []), stop=50)
         seen = worker_of(session).shared_state
-        while other.rounds_seen not in (record.round for record in seen.records):
+        while other.rounds_seen not in (record.round for record in seen.job.records):
             time.sleep(0.01)
 
     with session_of(slow, "slow") as session:

@@ -47,8 +47,8 @@ class Course:
     def of_each_unit(cls, position: int) -> Self:
         """Return the course of one scheduler at ``position``, which is called once in each unit."""
         course = cls(1, lasting=2)
-        course.paces = [1]
-        course.offsets = [position]
+        course.load([1], ())
+        course.pass_through([position], 0)
         return course
 
     @property
@@ -191,6 +191,15 @@ class Course:
         self.offsets = [0] * len(self.paces)
         self._are_paces_confirmed = False
 
+    def assume_paces(self, paces: Sequence[int]) -> None:
+        """Take these paces for a guess, unless a unit has been seen."""
+        if not self.phases:
+            self.paces = list(paces)
+
+    def clear_pace(self, index: int) -> None:
+        """Note that a unit does not move this scheduler after all."""
+        self.paces[index] = 0
+
     def rows(self) -> Rows:
         """Return the phases, for ``load``."""
         return tuple((first, stop, *map(int, called)) for first, stop, called in self.phases)
@@ -228,18 +237,29 @@ class Courses:
         if not len(state.paces) == len(state.offsets) == count:
             return None
         courses = cls(count)
-        courses.steps.load(state.paces, state.phases)
-        courses.steps.offsets = list(state.offsets)
-        courses.epochs.load(state.epoch_paces, state.epoch_phases)
-        courses._assume_epoch_paces()
-        courses.is_known = True
-        courses.job_steps = job_steps
+        courses._load(state, job_steps)
+        return courses
+
+    def _load(self, state: LoopState, job_steps: float) -> None:
+        self.steps.load(state.paces, state.phases)
+        self.steps.pass_through(state.offsets, 0)
+        self.epochs.load(state.epoch_paces, state.epoch_phases)
+        self._assume_epoch_paces()
+        self.is_known = True
+        self.job_steps = job_steps
         has_steps = job_steps and state.iterations and not state.stride
         factor = job_steps * state.accumulation / state.iterations if has_steps else 1
-        if not math.isclose(factor, 1) and courses.steps.stop < FIRST_STEPS:
-            courses.steps.forget()  # that node has more likely mistaken the size of its steps
-        courses.steps.stretch(factor)
-        return courses
+        if not math.isclose(factor, 1) and self.steps.stop < FIRST_STEPS:
+            self.steps.forget()  # that node has more likely mistaken the size of its steps
+        self.steps.stretch(factor)
+
+    def set_job_steps(self, steps: float) -> bool:
+        """Note the job's length. If it changes, forget the steps seen so far, and return True."""
+        has_changed = self.job_steps not in (0, steps)
+        self.job_steps = steps
+        if has_changed:
+            self.steps.forget()
+        return has_changed
 
     def described_in(self, state: LoopState) -> LoopState:
         """Return ``state`` with the courses, for ``read``."""
@@ -255,8 +275,7 @@ class Courses:
         )
 
     def _assume_epoch_paces(self) -> None:
-        if not self.epochs.phases:
-            self.epochs.paces = [int(not pace) for pace in self.steps.paces]
+        self.epochs.assume_paces([int(not pace) for pace in self.steps.paces])
 
     def positions(self, steps: int, epochs: int) -> list[int]:
         """Return each scheduler's position after this many steps and epochs."""
@@ -281,7 +300,7 @@ class Courses:
             had_lone_call = any(last and not (before or now > 0) for before, last, now in calls)
         for index, move in enumerate(moves):
             if move > 0 and not self.is_known:  # its calls between passes were those of steps
-                self.epochs.paces[index] = 0
+                self.epochs.clear_pace(index)
         self.steps.note(step, moves, is_whole=is_whole, has_gaps=has_gaps)
         self.is_known = True
         self._assume_epoch_paces()
@@ -290,9 +309,8 @@ class Courses:
     def note_epoch(self, epoch: int, moves: Sequence[int], *, has_gaps: bool) -> None:
         """Record the end of an epoch. A scheduler for steps may have had a step after the pass."""
         own = [move * (not each) for move, each in zip(moves, self.steps.called, strict=True)]
-        if not self.epochs.phases:
-            self.epochs.paces = [0] * self.count
-        elif epoch >= self.epochs.stop:
+        self.epochs.assume_paces([0] * self.count)
+        if self.epochs.phases and epoch >= self.epochs.stop:
             for index, was_called in enumerate(self.epochs.called):
                 self._epoch_turns[index] += own[index] > 0 and not was_called
         self.epochs.note(epoch, own, is_whole=True, has_gaps=has_gaps)
@@ -301,8 +319,7 @@ class Courses:
         """Take what another node has seen in the steps and epochs that this one has skipped."""
         self.steps.fill(other.steps, steps)
         if other.epochs.phases:
-            if not self.epochs.phases:
-                self.epochs.paces = [0] * self.count
+            self.epochs.assume_paces([0] * self.count)
             self.epochs.fill(other.epochs, epochs)
         self._assume_epoch_paces()
 

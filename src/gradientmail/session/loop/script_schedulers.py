@@ -132,11 +132,7 @@ class Schedulers:
 
     def set_job_steps(self, steps: float, states: Sequence[LoopState]) -> None:
         """Note the job's length. If it changes, the node has seen its steps under wrong numbers."""
-        courses = self.courses
-        has_changed = courses.job_steps not in (0, steps)
-        courses.job_steps = steps
-        if has_changed:
-            courses.steps.forget()
+        if self.courses.set_job_steps(steps):
             self._states_read = ()
             self._adopt(states if self.follows else ())
 
