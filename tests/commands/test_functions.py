@@ -47,6 +47,8 @@ def test_a_status_has_values_and_displays_as_the_command_prints(trained, cli):
     eval(advice)
     assert load_file("model.safetensors")["w"].tolist() == trained.tolist()
     assert "<b>" not in status._repr_html_()
+    # The page that nbconvert exports gives a bare <pre> the text's font, which shifts the columns.
+    assert re.match(r"<pre [^>]*font-family: monospace", status._repr_html_())
     assert html.unescape(re.sub("<.*?>", "", status._repr_html_())) == repr(status)
 
 

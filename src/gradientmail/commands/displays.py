@@ -51,7 +51,7 @@ class RunStatus:
             f'<span style="{STYLES.get(line.color or "", "")}">{escape(line.text)}</span>'
             for line in self._lines
         )
-        return "<pre>" + "\n".join(spans) + "</pre>"
+        return '<pre style="font-family: monospace">' + "\n".join(spans) + "</pre>"
 
 
 class RunList(dict[str, Summary]):
