@@ -164,8 +164,11 @@ def test_no_command_creates_a_run_in_a_public_bucket(gateway, capsys):
 def test_the_gateways_s3_address_is_checked_too(gateway):
     name = gateway.bucket(private=False).rpartition("/")[2]
     options = "region=us-east-1&addressing=path&checksums=when_required"
-    with pytest.raises(gm.MailboxRefused, match=f"{hugging_face.USER}/{name} is public"):
+    with pytest.raises(gm.MailboxRefused, match=f"{hugging_face.USER}/{name} is public") as refusal:
         train(f"s3://{name}/run?endpoint=https://s3.hf.co/{hugging_face.USER}&{options}")
+    advised = str(refusal.value).split()[-1]
+    assert advised == f"hf://buckets/{hugging_face.USER}/{name}/run?public=true"
+    train(advised)
 
 
 @pytest.mark.parametrize("status", [403, 429, 500])

@@ -93,7 +93,11 @@ class HuggingFaceMailbox(S3Mailbox):
     def _check_private(self) -> None:
         if self._may_be_public:
             return
-        override = "If anyone may read the model, add ?public=true to the address"
+        # The user may have written the gateway's s3:// address, which has no such option.
+        override = (
+            "If anyone may read the model, add ?public=true to the hf:// address, as in "
+            f"{self}?public=true"
+        )
         try:
             is_public = persist(self._is_public)
         except MailboxUnavailable as error:
