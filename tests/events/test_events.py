@@ -118,7 +118,7 @@ def test_callbacks_are_called_in_order_even_after_one_raises(
         lambda n: events.ParametersOutOfRange(tensors=("w",), round=n),
         lambda n: events.SnapshotRejected(round=n, learner="b", reason="stale", detail=f"at {n}"),
         lambda n: events.StoreUnavailable(operation="get", error=f"'a/{n}'", retry_seconds=n),
-        lambda n: events.TaskFailed(task="sweep", error=f"blobs/{n} is locked", round=n),
+        lambda n: events.TaskFailed(task="cleanup", error=f"blobs/{n} is locked", round=n),
     ],
 )
 def test_repetitions_reach_callbacks_but_do_not_flood_the_log(make, caplog):

@@ -16,7 +16,7 @@ from gradientmail.core.exchange.lease import (
     MOST_LOOKS,
     MOST_OLDER,
     Lease,
-    sweep_beats,
+    clean_beats,
 )
 from gradientmail.core.exchange.lease_book import LeaseBook, kept_seconds
 from gradientmail.core.exchange.records import SMALL_LIMIT, Beat
@@ -382,7 +382,7 @@ def test_the_newer_of_two_swept_processes_wins_whichever_wakes_first() -> None:
             for _ in range(3):
                 assert await lease.renew()
             hours[0] += 1.0
-            await sweep_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
+            await clean_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
         woken = [older, newer, older] if first == 0 else [newer, older, newer]
         return [await lease.renew() for lease in woken]
 
@@ -400,9 +400,9 @@ def test_sweeping_another_learner_does_not_let_a_replaced_process_win() -> None:
         await older.acquire()
         for _ in range(4):
             await older.renew()
-        await sweep_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
+        await clean_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
         await newer.acquire()
-        await sweep_beats(mailbox, [layout.beat_key("b", 1000)])
+        await clean_beats(mailbox, [layout.beat_key("b", 1000)])
         await newer.renew()
         return [await older.renew(), await newer.renew()]
 
@@ -437,7 +437,7 @@ def test_a_process_that_slept_through_two_successors_loses_despite_other_sweeps(
 
         async def sweep() -> None:
             await mailbox.put_if_absent(layout.beat_key("b", 60), b"{}")
-            await sweep_beats(mailbox, [layout.beat_key("b", 60)])
+            await clean_beats(mailbox, [layout.beat_key("b", 60)])
 
         if swept == "before it began":
             await sweep()
@@ -556,11 +556,11 @@ def test_a_swept_process_loses_to_its_successor_which_survives_a_sweep() -> None
         await older.acquire()
         for _ in range(4):
             await older.renew()
-        await sweep_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
+        await clean_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
         newer = Lease(mailbox, "a", "new")
         await newer.acquire()
         won = await older.renew(), await newer.renew()
-        await sweep_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
+        await clean_beats(mailbox, await mailbox.list(layout.beats_prefix("a")))
         again = await newer.renew()
         return *won, again, tuple(await mailbox.list(layout.LEASES))
 
@@ -615,7 +615,7 @@ def test_a_sweep_records_the_beat_number_before_it_deletes() -> None:
     async def main() -> tuple[Sequence[str], ...]:
         mailbox = Deleting()
         await mailbox.put_if_absent(layout.beat_key("a", 5), b"{}")
-        await sweep_beats(mailbox, [layout.beat_key("a", 5)])
+        await clean_beats(mailbox, [layout.beat_key("a", 5)])
         return mailbox.noted
 
     assert asyncio.run(main()) == ((layout.swept_key(5),),)
@@ -657,13 +657,13 @@ def test_the_next_sweep_finishes_a_sweep_that_was_killed(
             await mailbox.put_if_absent(key, b"{}")
         mailbox.left = writes
         with contextlib.suppress(Killed):
-            await sweep_beats(mailbox, beats)
+            await clean_beats(mailbox, beats)
         mailbox.left = 1000
         lease = Lease(mailbox, "a", "token")  # whenever the other was killed
         await lease.acquire()
         await lease.release()
         if left := [key for key in await mailbox.list(layout.LEASES) if key in beats]:
-            await sweep_beats(mailbox, left)
+            await clean_beats(mailbox, left)
         return lease.beat, len(left), await mailbox.list(layout.LEASES)
 
     beat, left, keys = asyncio.run(main())
@@ -677,10 +677,10 @@ def test_sweeps_note_only_the_furthest_beat_and_no_garbage() -> None:
         for learner, number in (("a", 9), ("b", 3), ("c", layout.MAX_ROUND), ("d", 12)):
             await mailbox.put_if_absent(layout.beat_key(learner, number), b"{}")
         await mailbox.put_if_absent(layout.swept_key(LAST_SWEPT + 1), b"{}")
-        await sweep_beats(mailbox, [layout.beat_key("a", 9)])
-        await sweep_beats(mailbox, [layout.beat_key("b", 3)])
-        await sweep_beats(mailbox, [layout.beat_key("c", layout.MAX_ROUND)])
-        await sweep_beats(mailbox, [layout.beat_key("d", 12)])
+        await clean_beats(mailbox, [layout.beat_key("a", 9)])
+        await clean_beats(mailbox, [layout.beat_key("b", 3)])
+        await clean_beats(mailbox, [layout.beat_key("c", layout.MAX_ROUND)])
+        await clean_beats(mailbox, [layout.beat_key("d", 12)])
         lease = Lease(mailbox, "e", "token")
         await lease.acquire()
         return lease.beat, tuple(await mailbox.list(layout.LEASES))

@@ -25,12 +25,12 @@ from gradientmail.core.learner.aligner import Aligner
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer import deltas
 from gradientmail.core.syncer import round as round_module
+from gradientmail.core.syncer.aggregation import cleaner, election
 from gradientmail.core.syncer.aggregation import collector as collecting
-from gradientmail.core.syncer.aggregation import election, sweeper
+from gradientmail.core.syncer.aggregation.cleaner import Cleaner
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import Election
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
-from gradientmail.core.syncer.aggregation.sweeper import Sweeper
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.polling import roster
 from gradientmail.core.syncer.polling.roster import Roster
@@ -90,14 +90,14 @@ def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Sweeper._retention
-    monkeypatch.setattr(Sweeper, "_retention", lambda self, last: original(self, last + 1))
+    original = Cleaner._retention
+    monkeypatch.setattr(Cleaner, "_retention", lambda self, last: original(self, last + 1))
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Sweeper._known_keys
+    original = Cleaner._known_keys
 
-    async def known(self: Sweeper, closing: Any) -> list[str]:
+    async def known(self: Cleaner, closing: Any) -> list[str]:
         before = self._context.poller.commit_log.history.get(
             closing.collector.round - self._fragments
         )
@@ -106,7 +106,7 @@ def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
             *(ref.key for ref in (before.payloads if before else ())),
         ]
 
-    monkeypatch.setattr(Sweeper, "_known_keys", known)
+    monkeypatch.setattr(Cleaner, "_known_keys", known)
 
 
 async def _nothing(*_: object) -> None:
@@ -114,12 +114,12 @@ async def _nothing(*_: object) -> None:
 
 
 def never_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sweeper, "_sweep", _nothing)
+    monkeypatch.setattr(Cleaner, "_clean", _nothing)
     never_sweeps_thoroughly(monkeypatch)
 
 
 def never_sweeps_thoroughly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sweeper, "_sweep_thoroughly", _nothing)
+    monkeypatch.setattr(Cleaner, "_clean_thoroughly", _nothing)
 
 
 def _accepts(reason: str) -> Patch:
@@ -268,7 +268,7 @@ def sweeps_leases_without_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
     async def sweep(mailbox: Mailbox, beats: Sequence[str]) -> None:
         await mailbox.delete(beats)
 
-    monkeypatch.setattr(sweeper, "sweep_beats", sweep)
+    monkeypatch.setattr(cleaner, "clean_beats", sweep)
 
 
 def never_sweeps_leases(monkeypatch: pytest.MonkeyPatch) -> None:

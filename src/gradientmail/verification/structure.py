@@ -19,7 +19,7 @@ successor to delete. Several successors in a row may be killed before they do so
 
 
 def most_leftover_rounds(fragments: int) -> int:
-    """How many rounds may have unswept objects. A thorough sweep runs about every 4·P commits."""
+    """How many rounds may have unswept objects. A thorough cleanup runs about every 4·P commits."""
     return 4 * fragments + 8
 
 

@@ -218,12 +218,12 @@ def _round_puts(workload: PlannedRun, part: Sizes) -> float:
 
 
 def _round_lists(workload: PlannedRun) -> float:
-    sweeps = 3 / (
+    cleanups = 3 / (
         4 * workload.fragments
-    )  # a thorough sweep lists three times in four sync intervals
+    )  # a thorough cleanup lists three times in four sync intervals
     pause = max(LEASE_ROUNDS * workload.round_seconds, LEASE_POLLS * workload.poll)
     leases = workload.nodes * workload.round_seconds / pause if pause < workload.lease_every else 0
-    return sweeps + leases
+    return cleanups + leases
 
 
 def _round_gets(workload: PlannedRun, part: Sizes) -> float:

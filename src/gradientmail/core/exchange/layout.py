@@ -23,7 +23,7 @@ SNAPSHOTS = "snapshots/"
 CLAIMS = "claims/"
 LEASES = "leases/"
 SWEPT = "leases/_swept/"
-"""The prefix of sweep notes, which record the highest garbage-collected heartbeat number.
+"""The prefix of cleanup notes, which record the highest garbage-collected heartbeat number.
 
 The prefix cannot clash with a node's, because ids cannot contain ``_``.
 """
@@ -161,7 +161,7 @@ def swept_key(number: int) -> str:
 
 
 def parse_swept_key(key: str) -> int | None:
-    """The heartbeat number in the key of a sweep's note."""
+    """The heartbeat number in the key of a cleanup's note."""
     match = _SWEPT.fullmatch(key)
     return int(match[1]) if match else None
 

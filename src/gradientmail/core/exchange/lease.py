@@ -13,7 +13,7 @@ and leaves, and C starts. B has deleted all heartbeats, so C begins at 1, below 
 wakes, it finds its last heartbeat gone and stops. If C sees A's higher number, C continues above
 that number.
 
-A killed process leaves its heartbeats behind. The aggregator's garbage collection (``sweep``)
+A killed process leaves its heartbeats behind. The aggregator's garbage collection (a cleanup)
 deletes them once they have not changed for ``kept_seconds``. A process that was only paused for
 that long continues with its next heartbeat. It must not mistake the deletion for a replacement. So
 garbage collection first writes a *note* of the highest number that it deletes, and new leases begin
@@ -39,7 +39,7 @@ LAST_FIRST = LAST_BEAT - 10**8
 """A lease's first beat has at most this number, to leave room for a hundred million renewals."""
 
 LAST_SWEPT = LAST_BEAT // 2
-"""A sweep's note never exceeds this number, so that a garbage key cannot use up all numbers."""
+"""A cleanup's note never exceeds this number, so that a garbage key cannot use up all numbers."""
 
 MOST_OLDER = 64
 """A beat lists at most this many tokens of older processes. The oldest are dropped first."""
@@ -99,7 +99,7 @@ class Lease:
         self._checked_at = now()
         """The time of the last check for a rival."""
         self._checked_note = 0
-        """The number in the sweep's note at the last check for a rival."""
+        """The number in the cleanup's note at the last check for a rival."""
         self._released = False
         self._replaced = False
         self.untidy: Exception | None = None
@@ -130,7 +130,7 @@ class Lease:
                 return
             # This is the first try, or a paused process wrote a higher beat since the listing.
             self._count_as_older(found.values())
-            # Read the note after the beats, because a sweep writes its note before deleting beats.
+            # Read the note after the beats, since a cleanup writes its note before deleting beats.
             noted = max(_swept_numbers(await self._mailbox.list(layout.SWEPT)), default=0)
             first = max([*numbers, taken, noted]) + 1 + lost_races
             if first > LAST_FIRST and look < MOST_LOOKS:
@@ -207,7 +207,7 @@ class Lease:
         """Whether one of ``others`` is a newer process.
 
         ``lost`` is the number of this process's last beat if that beat is gone, else None.
-        ``noted`` is the number in the sweep's note.
+        ``noted`` is the number in the cleanup's note.
         """
         if self._is_known_to(others):
             return True
@@ -216,16 +216,16 @@ class Lease:
         }
         if any(beat.after is None and number > self.beat for number, beat in unknown.items()):
             return True
-        # If a sweep deleted our last beat, only a process with a higher beat is newer. If something
+        # After a cleanup of our last beat, only a process with a higher beat is newer. If something
         # else deleted it, any unknown process is newer.
         if lost is None or not unknown:
             return False
         return max(unknown) > lost or not self._may_be_swept(lost, noted)
 
     def _may_be_swept(self, lost: int, noted: int) -> bool:
-        """Whether a sweep may have deleted the last beat.
+        """Whether a cleanup may have deleted the last beat.
 
-        A sweep deletes only beats that have long been unchanged. It also increases the number in
+        A cleanup deletes only beats that have long been unchanged. It also increases the number in
         its note, to at least the highest beat number that it deletes.
         """
         silent = self._now() - self._checked_at
@@ -338,22 +338,22 @@ class Lease:
 
 
 def _swept_numbers(keys: Iterable[str]) -> list[int]:
-    """The numbers in the sweep notes among ``keys``, ignoring any above ``LAST_SWEPT``."""
+    """The numbers in the cleanup notes among ``keys``, ignoring any above ``LAST_SWEPT``."""
     parsed = (layout.parse_swept_key(key) for key in keys)
     return [number for number in parsed if number is not None and number <= LAST_SWEPT]
 
 
-async def sweep_beats(mailbox: Mailbox, beats: Sequence[str]) -> None:
+async def clean_beats(mailbox: Mailbox, beats: Sequence[str]) -> None:
     """Write a note of the highest number among these stale beats, then delete them.
 
     Only these keys are deleted. A beat written meanwhile has another number, and survives.
     """
     numbers = [number for _, number in layout.beats_among(beats) if number <= LAST_SWEPT]
     noted = _swept_numbers(await mailbox.list(layout.SWEPT))
-    # Every sweep increases the note's number, so that a paused process can detect the sweep.
+    # Every cleanup increases the note's number, so that a paused process can detect the cleanup.
     furthest = min(max([*numbers, *(number + 1 for number in noted)], default=0), LAST_SWEPT)
     if furthest not in noted:
         await mailbox.put_if_absent(layout.swept_key(furthest), b"{}")
     older = [layout.swept_key(number) for number in noted if number < furthest]
-    # Delete beats last. If this node dies, the remaining beats trigger another sweep.
+    # Delete beats last. If this node dies, the remaining beats trigger another cleanup.
     await mailbox.delete([*older, *beats])

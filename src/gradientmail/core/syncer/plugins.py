@@ -52,7 +52,7 @@ class Attachment:
         """Return further fields for the round's record. One write commits them and the weights."""
         return {}
 
-    async def sweep(
+    async def clean(
         self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
     ) -> None:
         """Delete the feature's stale objects after a commit of ``snapshots``; with None, all."""

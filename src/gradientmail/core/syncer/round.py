@@ -36,7 +36,7 @@ record has appeared within the takeover timeout:
 | between the record and its claim | makes the first claim on the next round                     |
 | after that claim                 | makes the second one                                        |
 
-It also lists the mailbox, and deletes the garbage that was missed (``aggregation/sweeper.py``).
+It also lists the mailbox, and deletes the garbage that was missed (``aggregation/cleaner.py``).
 Payloads that no record names go in a later listing, once their round's are stale.
 """
 

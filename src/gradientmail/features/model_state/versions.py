@@ -36,7 +36,7 @@ class StateChoice(Attachment):
         return {"state": state, "lacks_state": _lacks_state(collector.previous, merged, source)}
 
     @override
-    async def sweep(
+    async def clean(
         self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
     ) -> None:
         """Delete the replaced versions, and the offers that have lost. It takes a listing."""

@@ -151,7 +151,7 @@ class Chain:
         except ProtocolError:
             return False
 
-    async def sweep(self, appended: Cursor, fork_rounds: Sequence[int]) -> None:
+    async def clean(self, appended: Cursor, fork_rounds: Sequence[int]) -> None:
         """Copy the last record of a finished sync interval, and delete old records and copies.
 
         A fork may begin after any of ``fork_rounds``, or after any round later than those.
@@ -164,9 +164,9 @@ class Chain:
         if len(self._numbers) >= 2 * RETAINED:
             old = self._numbers[:-RETAINED]
             await self._mailbox.delete([cursor_key(self._name, index) for index in old])
-            await self._sweep_past(fork_rounds)
+            await self._clean_past(fork_rounds)
 
-    async def _sweep_past(self, fork_rounds: Sequence[int]) -> None:
+    async def _clean_past(self, fork_rounds: Sequence[int]) -> None:
         past = self._past + await self._list("past", max(self._past, default=-1) + 1)
         # A fork reads the newest copy that was written before the next round had closed.
         needed = {bisect_right(past, fork_round + 1) - 1 for fork_round in fork_rounds}

@@ -253,7 +253,7 @@ class ShardCoordinator:
             if is_released and not held:
                 self._accounts.remove(account)
             if cursor != stored:
-                await account.chain.sweep(cursor, self._fork_rounds())
+                await account.chain.clean(cursor, self._fork_rounds())
         return is_written
 
     def _new_cursor(self, source: GrantSource) -> Cursor:

@@ -9,12 +9,12 @@ An aggregator's *term* is the rounds that one node commits in a row, and its wor
 
 from typing import NamedTuple
 
+from gradientmail.core.syncer.aggregation.cleaner import Cleaner
 from gradientmail.core.syncer.aggregation.election import Election, RoundClaim
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.core.syncer.aggregation.pipeline import Pipeline
 from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.core.syncer.aggregation.round_record import CollectedRound
-from gradientmail.core.syncer.aggregation.sweeper import Sweeper
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.own_deltas import OwnDeltas
@@ -34,7 +34,7 @@ class AggregatorParts(NamedTuple):
     own_deltas: OwnDeltas
     identity: RunIdentity
     outer_state: OuterStateCache
-    sweeper: Sweeper
+    cleaner: Cleaner
     commits: Commits
     plugins: Plugins
     stopping: Flag
@@ -115,14 +115,14 @@ class AggregatorTerm:
         if await parts.election.claim_next(record.round + 1):
             self.claim = RoundClaim(record.round + 1, attempt=1)
             parts.own_deltas.merges_them = True
-        await parts.sweeper.begin(collected)
+        await parts.cleaner.begin(collected)
 
     async def hand_over(self) -> None:
         """After the term, claim the next round for the successor, if there is one."""
         if self._handover is not None:
             successor, collected = self._handover
             await self._parts.election.claim_next(self.claim.round + 1, successor)
-            await self._parts.sweeper.begin(collected)
+            await self._parts.cleaner.begin(collected)
 
 
 TASK = "close round"
@@ -162,7 +162,7 @@ class Aggregator:
             own_deltas=own_deltas,
             identity=identity,
             outer_state=OuterStateCache(context, is_stored=commits.stores_outer),
-            sweeper=Sweeper(context, identity, plugins),
+            cleaner=Cleaner(context, identity, plugins),
             commits=commits,
             plugins=plugins,
             stopping=self._stopping,
@@ -188,9 +188,9 @@ class Aggregator:
                 if failed_round is not None:
                     await self._context.back_off(TASK, failed_round, self._stopping)
             self._parts.commits.yield_uplink()
-            await self._parts.sweeper.wait()
+            await self._parts.cleaner.wait()
         finally:
-            self._parts.sweeper.cancel()
+            self._parts.cleaner.cancel()
             self._parts.commits.yield_uplink()
 
     async def _attend(self) -> int | None:
@@ -222,7 +222,7 @@ class Aggregator:
             self._term = AggregatorTerm(
                 self._context, self._parts, RoundClaim(round_number, attempt)
             )
-            self._parts.sweeper.take_over(round_number)
+            self._parts.cleaner.take_over(round_number)
         elif not self._stopping.is_set():
             self._parts.outer_state.clear()  # a follower holds no tensors for closing
         return self._term

@@ -1,6 +1,6 @@
 """Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
-``retention.py`` defines what is stale. After each commit, one pass (a sweep) deletes
+``retention.py`` defines what is stale. After each commit, one pass (a cleanup) deletes
 the stale keys that the aggregator knows, which needs no listing. A *thorough* pass lists the
 mailbox to find the rest: late snapshots, leftovers of a crash, and the payloads of an aggregator
 that lost a race.
@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import LISTED_ROUNDS
-from gradientmail.core.exchange.lease import sweep_beats
+from gradientmail.core.exchange.lease import clean_beats
 from gradientmail.core.exchange.records import SnapshotRecord
 from gradientmail.core.syncer.aggregation.round_record import CollectedRound
 from gradientmail.core.syncer.context import Context
@@ -20,10 +20,10 @@ from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.retention import Retention
 
 RACERS = 4
-"""A sweep also deletes this many claims on the previous round, without listing them first."""
+"""A cleanup also deletes this many claims on the previous round, without listing them first."""
 
 
-class Sweeper:
+class Cleaner:
     """The aggregator's garbage collector: after each commit, it deletes what no node needs.
 
     It runs while the aggregator works on the next round. Used on the background thread.
@@ -36,60 +36,60 @@ class Sweeper:
         self._fragments = len(context.run.fragments)
         self._task: asyncio.Future[bool] | None = None
         self._catching_up: asyncio.Future[bool] | None = None
-        """The sweep after a takeover. No commit waits for it: it may list a folder per round."""
+        """The cleanup after a takeover. No commit waits for it: it may list a folder per round."""
         self._listed: int | None = None
-        """The newest commit at this node's last thorough sweep."""
+        """The newest commit at this node's last thorough cleanup."""
 
     def take_over(self, round_number: int) -> None:
-        """Begin the sweeps before ``round_number`` that a dead aggregator has missed."""
+        """Begin the cleanups before ``round_number`` that a dead aggregator has missed."""
         self._listed = None
         if round_number > 0 and not self._is_catching_up():
-            sweep = self._context.attempt(
-                "sweep", lambda: self._sweep_thoroughly(round_number - 1), round_number
+            cleanup = self._context.attempt(
+                "cleanup", lambda: self._clean_thoroughly(round_number - 1), round_number
             )
-            self._catching_up = asyncio.ensure_future(sweep)
+            self._catching_up = asyncio.ensure_future(cleanup)
 
     def _is_catching_up(self) -> bool:
         return self._catching_up is not None and not self._catching_up.done()
 
     async def begin(self, collected: CollectedRound) -> None:
-        """Begin the sweep of a commit, once that of the commit before has ended."""
+        """Begin the cleanup of a commit, once that of the commit before has ended."""
         if self._task is not None:
             await self._task
         round_number = collected.collector.round
-        sweep = self._context.attempt("sweep", lambda: self._sweep(collected), round_number)
-        self._task = asyncio.ensure_future(sweep)
+        cleanup = self._context.attempt("cleanup", lambda: self._clean(collected), round_number)
+        self._task = asyncio.ensure_future(cleanup)
 
     async def wait(self) -> None:
-        """Wait for all sweeps."""
+        """Wait for all cleanups."""
         for task in filter(None, (self._task, self._catching_up)):
             await task
 
     def cancel(self) -> None:
-        """Abandon all sweeps."""
+        """Abandon all cleanups."""
         for task in filter(None, (self._task, self._catching_up)):
             task.cancel()
 
-    async def _sweep(self, collected: CollectedRound) -> None:
-        """Sweep after a commit. If this fails, a later thorough sweep deletes what is left."""
+    async def _clean(self, collected: CollectedRound) -> None:
+        """Clean up after a commit. If this fails, a later thorough cleanup deletes what is left."""
         context = self._context
         round_number = collected.collector.round
         try:
             await context.exchange.delete(await self._known_keys(collected))
         except Exception:
-            self._listed = None  # so that the next sweep lists everything
+            self._listed = None  # so that the next cleanup lists everything
             raise
         # A listing costs as much as a round's other requests, and leftovers are rare.
         is_due = round_number - (self._listed or 0) >= 4 * self._fragments
         if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
             context.poller.snapshots.were_late = False
-            await self._sweep_thoroughly(round_number)
+            await self._clean_thoroughly(round_number)
         else:
-            await self._sweep_attachments(
+            await self._clean_attachments(
                 self._retention(round_number), collected.collector.accepted.values()
             )
         if beats := context.poller.roster.silent_beats():
-            await sweep_beats(context.exchange.mailbox, beats)
+            await clean_beats(context.exchange.mailbox, beats)
             await context.poller.refresh_leases()
 
     async def _known_keys(self, collected: CollectedRound) -> list[str]:
@@ -111,8 +111,8 @@ class Sweeper:
         retention = self._retention(round_number)
         return [*await retention.stale(keys), *await retention.expired()]
 
-    async def _sweep_thoroughly(self, round_number: int) -> None:
-        """Delete all stale keys. Only an aggregator's first such sweep lists from round 0 on."""
+    async def _clean_thoroughly(self, round_number: int) -> None:
+        """Delete all stale keys. Only an aggregator's first such cleanup lists from round 0 on."""
         context = self._context
         exchange = context.exchange
         if not await self._identity.confirm(
@@ -126,14 +126,14 @@ class Sweeper:
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))
-        await self._sweep_attachments(retention, None)
+        await self._clean_attachments(retention, None)
         self._listed = round_number
 
     def _retention(self, last: int) -> Retention:
         return self._plugins.retention(self._context.run, last, self._context.record)
 
-    async def _sweep_attachments(
+    async def _clean_attachments(
         self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
     ) -> None:
         for attachment in self._plugins.attachments:
-            await attachment.sweep(retention, snapshots)
+            await attachment.clean(retention, snapshots)
