@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.integrations.kernels import Kernel
+from tests.integrations.notebook_kernels import Kernel
 
 import gradientmail as gm
 

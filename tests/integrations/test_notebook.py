@@ -8,7 +8,7 @@ import pytest
 from safetensors.torch import load_file
 from tests.docs.pages import snippets
 from tests.integrations import kit
-from tests.integrations.kernels import Kernel
+from tests.integrations.notebook_kernels import Kernel
 from tests.integrations.test_walkthrough import TEMPLATE
 from tests.mailbox.s3.hugging_face import Gateway
 

@@ -1,7 +1,6 @@
 """What a trainer tells the run, and what it is told: evaluations, lengths, units, progress."""
 
 import re
-import shlex
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,6 @@ from tests.integrations.test_same_command import (
 )
 
 import gradientmail as gm
-from gradientmail.commands import main
 
 
 def interrupted(script, node, **arguments):
@@ -117,10 +115,10 @@ def test_a_longer_plan_is_told_the_fork_that_trains_it(caplog):
     interrupted(transformers, planning(dies_at=8))
     with pytest.raises(gm.RunConfigMismatch, match="steps is 22 here, and 20 in the run") as error:
         transformers(planning(), max_steps=22)
-    (command,) = re.findall(r"40 samples: gradientmail (fork .+ total_samples=)N", str(error.value))
+    (command,) = re.findall(r"40 samples: (gm.fork.+)", str(error.value))
     Path(RUN).rename("old")
-    command = command.replace(RUN, "old").replace("<a new address>", RUN)
-    assert main(shlex.split(command + "44")) == 0
+    command = command.replace(RUN, "old").replace("<a new address>", repr(RUN))
+    eval(command, {"gm": gm, "N": 44})
     caplog.clear()
     assert len(transformers(planning(), max_steps=22).rates) == 22 - 8
     assert "total_samples" not in caplog.text
