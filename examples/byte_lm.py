@@ -175,6 +175,7 @@ def learn_together(options: Options, pipe: Connection) -> None:
             bar.progress.participants = len(event.learners)
 
     settings = {"lease_every": 2.0, "lease_timeout": 8.0, "callbacks": (notice,)}
+    settings["restart"] = options.is_new  # a process may start after a short run has ended
     with gm.Session(
         model, options.mailbox, optimizer=optimizer, manual_lr=True, **settings
     ) as session:

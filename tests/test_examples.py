@@ -94,7 +94,7 @@ def test_training_together_is_compared_with_training_alone(
     assert f"after {last + 1} rounds:" in shown
     assert last >= 1
     assert byte_lm.held_out_loss(model) == pytest.approx(float(together), abs=1e-3)
-    with gm.Session(model, run, callbacks=()) as session:
+    with gm.Session(model, run, restart=True, callbacks=()) as session:
         assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
@@ -114,7 +114,8 @@ def test_a_learner_goes_by_its_own_steps_only_in_a_run_without_a_length(
     sent = []
     monkeypatch.setattr(bars.Progress, "send", lambda progress, _: sent.append(progress))
     monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
-    gm.Session(byte_lm.ByteModel(32, 1), tmp_path, algorithm=algorithm, callbacks=()).close()
+    with gm.Session(byte_lm.ByteModel(32, 1), tmp_path, algorithm=algorithm, callbacks=()) as first:
+        first.state_dict()  # or the run would count as a failed attempt
     byte_lm.learn_together(byte_lm.Options(str(tmp_path), 4, 3, 32, 1, is_new=False), None)
     assert (sent[-1].made, sent[-1].step) == (made, 3)
 
@@ -240,7 +241,7 @@ def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, mo
             assert b.wait() == 143
         a.until(lambda: min(held_out_losses(a)) < 4)
         assert main(["stop", str(run)]) == 0
-        assert a.wait() == 0
+        assert a.wait() == 4
         first, *_, last = held_out_losses(a)
     assert last < 4 < first
     saved = torch.load("a/model.pt")

@@ -169,7 +169,7 @@ def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen):
         rest = (nn.Linear(4, 4, bias=False).requires_grad_(False) for _ in range(frozen))
         return nn.Sequential(nn.Linear(2, 2), *rest)
 
-    for module in ("exchange.exchange", "node.syncer.run_creation"):
+    for module in ("core.exchange.exchange", "node.joiner"):
         monkeypatch.setattr(f"gradientmail.{module}.MANIFEST_LIMIT", 10_000)
     assert differing(model(), model())[1]["refused"]
 

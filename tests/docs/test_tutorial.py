@@ -43,7 +43,7 @@ def test_the_tutorial_works_step_by_step(tmp_path, monkeypatch, capsys):
         with script(train, "a") as again:
             again.until(lambda: "ab" in rounds()[before:])
             assert main(stop) == 0
-            assert [again.wait(), b.wait()] == [0, 0]
+            assert [again.wait(), b.wait()] == [4, 4]
             assert "as gradientmail stop asked" in again.stderr
 
     assert [main(export), main(report)] == [0, 0]

@@ -233,11 +233,19 @@ def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
     recipe, order, shifts, sizes
 ):
     recipe = replace(recipe, order=order or recipe.order)
+    if recipe.workers if recipe.order.startswith("stream") else recipe.batcher == "buckets":
+        sizes = (0,)  # the order depends on the batch size, so a node with another is refused
     reads = [life.read[0] for life in live([recipe], [1], shifts, 14, sizes)]
     counts = list(map(len, reads))
     references = [collisions(with_independent_seeds(recipe, counts, seed)) for seed in range(8)]
     # A stream that the model makes is the same on all nodes before their first steps.
     assert collisions(reads) <= 1.2 * max(references) + (order == "stream of the model") * 200
+
+
+def test_random_streams_that_nodes_cannot_recognize_as_one_draw_different_examples():
+    recipe = Recipe(order="stream at random", field="unseeded", length=60)
+    lives = live([recipe], [1], shifts=[2, 1], steps=14)
+    assert collisions(life.read[0] for life in lives) == 0
 
 
 @pytest.mark.parametrize("order", OWN_STREAMS)

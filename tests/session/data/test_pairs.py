@@ -252,9 +252,9 @@ def in_a_thread(batches):
 @pytest.mark.full_size
 def test_a_pair_stays_one_if_its_lead_varies(wrappers):
     store = gm.MemoryMailbox()
-    life(store, IN_ORDER["loader"](ALL), 7)
     with node(store) as session:
-        _, negated = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))
+        plain, negated = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))
+        train(session, plain, 7)
         train(session, negated, 20)  # a cursor of its own would be elsewhere
     with node(store) as session:
         loops = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))

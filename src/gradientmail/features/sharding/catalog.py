@@ -125,6 +125,9 @@ class CatalogEntry:
     """The cursor of the data whose place this data has taken, if it could not share that cursor."""
     resumes_at: Annotated[int | None, integer()] = None
     """The position at which its own cursor then begins."""
+    own_seeds: Annotated[bool, boolean] = False
+    """Whether a stream gets other seeds than the rest. It may be another node's stream with noise
+    that no seed fixes, and would then repeat that node's examples."""
 
 
 _read = annotated(CatalogEntry)

@@ -80,6 +80,8 @@ class FoundCursor(NamedTuple):
     """As in ``CatalogEntry``."""
     pass_positions: int = 0
     """The positions in a pass of the cursor's creator; 0 if that is unknown."""
+    own_seeds: bool = False
+    """As in ``CatalogEntry``."""
     refusal: str = ""
     """Why the node must not read this data, if so."""
 
@@ -123,9 +125,14 @@ class Recognizer:
                 if entry is None and (reason := self._refusal(query, rivals)):
                     return FoundCursor("", ours.batch_size, refusal=reason)
             if entry is None:
-                await self._tell_of_new_data(query, entries)
+                is_apart = await self._note_new_data(query, entries)
                 entry = CatalogEntry(
-                    self._learner, ours, query.new_name, known=query.known, epoch=query.epoch
+                    self._learner,
+                    ours,
+                    query.new_name,
+                    known=query.known,
+                    epoch=query.epoch,
+                    own_seeds=is_apart and ours.is_stream,
                 )
             if stored or await self._catalog.append(entry):
                 break
@@ -146,6 +153,7 @@ class Recognizer:
             apart=cursor.apart,
             known=first.known,
             pass_positions=first.data.pass_positions,
+            own_seeds=first.own_seeds,
         )
 
     async def _entry_of_known_data(
@@ -226,17 +234,19 @@ class Recognizer:
             resumes_at=position - position % new.batch_size,
         )
 
-    async def _tell_of_new_data(self, query: CursorQuery, entries: Sequence[CatalogEntry]) -> None:
-        """Warn once that another node reads other unnamed data, unless a queue explains it."""
+    async def _note_new_data(self, query: CursorQuery, entries: Sequence[CatalogEntry]) -> bool:
+        """Return whether another node reads other unnamed data without a queue, and warn once."""
         others = [entry for entry in self._of_others(entries) if not entry.data.name]
         if len({entry.cursor for entry in others}) > 1:  # the job moves from one to the next
             others = [entry for entry in others if query.epoch in (None, entry.epoch)]
-        if others and not (self._has_told or query.data.name):
+        if not others or query.data.name or await self._mailbox.list(QUEUE_OPEN):
+            return False
+        if not self._has_told:
             self._has_told = True
-            if not await self._mailbox.list(QUEUE_OPEN):
-                detail = NOT_SHARDED.format(other=others[0].learner)
-                advice = as_user_writes(NOT_SHARDED_ADVICE)
-                self._context.emit(JobCaution(subject="data", detail=detail, advice=advice))
+            detail = NOT_SHARDED.format(other=others[0].learner)
+            advice = as_user_writes(NOT_SHARDED_ADVICE)
+            self._context.emit(JobCaution(subject="data", detail=detail, advice=advice))
+        return True
 
 
 async def has_several_data_sets(mailbox: Mailbox) -> bool:

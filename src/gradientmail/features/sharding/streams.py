@@ -104,6 +104,8 @@ class StreamShard(LoaderShard):
         reader = self._reader
         # even for a paired loader, to warn if the data differs
         cursor = reader.find_cursor(lambda: query)
+        if cursor.own_seeds and not self._passes.position:
+            self._seed_by(cursor.name)
         if joined is not None:
             if joined.assignments.grant_queue is not None:
                 joined.assignments.grant_queue.is_forward_only = True
@@ -127,6 +129,15 @@ class StreamShard(LoaderShard):
         self._has_equal_passes |= cursor.equal_passes
         self._passes.follow(bookmark.assignments)
         return bookmark
+
+    def _seed_by(self, cursor: str) -> None:
+        """Seed the stream by its ``cursor``, and begin it again if that loses nothing."""
+        self._seed_pass = self._reader.pass_seeder(cursor)
+        has_state = samplers.has_state(self.loader) or samplers.has_state(self._shape.source)
+        if not (has_state or self._holds_iterator or isinstance(self.loader, Iterator)):
+            self._passes.close()
+        with self._scope.entered():
+            self._seed_pass(0)
 
     def _batches_of(self, bookmark: Bookmark) -> Iterator[Any]:
         """Yield the batches of ``bookmark`` until the stream ends or loses its pair."""
