@@ -86,7 +86,8 @@ def test_a_command_without_a_trainer_fails_and_imports_nothing(capfd):
 @pytest.mark.one_case
 def test_a_mistake_shows_before_the_command_starts(line, status):
     model = {"weight": np.zeros(4, np.float32)}
-    gm.Session(model, "mailbox", algorithm=gm.DiLoCo.auto(total_samples=1000)).close()
+    with gm.Session(model, "mailbox", algorithm=gm.DiLoCo.auto(total_samples=1000)) as first:
+        first.state_dict()  # or the run would count as a failed attempt
     assert main(["run", *line.split(), "--", "touch", "started"]) == status
     assert not Path("started").exists()
     main(["run", "mailbox", "--total-samples", "1k", "--", "touch", "started"])

@@ -152,7 +152,8 @@ def test_a_node_is_told_if_an_idle_run_replaces_its_weights():
 
 @pytest.mark.full_size
 def test_training_past_a_stop_draws_one_warning(capsys):
-    node(options(every=10))[0].close()
+    with node(options(every=10))[0] as first:
+        first.state_dict()  # or the run would count as a failed attempt
     main(["stop", "run", "--at-round", "1"])
     session, w, events = node()
     with session:
