@@ -73,7 +73,6 @@ def test_the_record_of_another_run_is_not_charted(cli):
 
 
 @pytest.mark.parametrize("kept", [0, 1])
-@pytest.mark.one_case
 def test_a_copy_that_broke_off_has_parameters_but_no_records(kept, cli, caplog):
     model = {"w": np.zeros(2, np.float32)}
     options = gm.DiLoCo(1, overlap_steps=0, keep_every=0)
@@ -94,6 +93,7 @@ def test_a_copy_that_broke_off_has_parameters_but_no_records(kept, cli, caplog):
         gm.align(model, "run")
         gm.Session(model, "run").close()
         assert caplog.text.count("parameters of round 4") == 2
+        assert Path("run/blobs/rounds/0000000004").exists(), "it was taken for a failed attempt"
 
 
 def verified(cli):

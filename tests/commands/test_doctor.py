@@ -449,7 +449,8 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
     gm.Session(model, "run").close()
     sources = ("--params 210k", "--model model.safetensors", "--model .", f"run {QUICK}")
     even, *real = (cli(f"doctor {x} --uplink 0.1 --json").json["plan"] for x in sources)
-    assert real == [even | {"sync_every": pytest.approx(2 * even["sync_every"], rel=0.01)}] * 3
+    longer = 4 / 3 * even["sync_every"]
+    assert real == [even | {"sync_every": pytest.approx(longer, rel=0.01)}] * 3
     assert cli("doctor --model run").status == cli("doctor --model . --params 1").status == 2
 
 

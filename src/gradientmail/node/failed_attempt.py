@@ -45,7 +45,8 @@ async def may_be_failed_attempt(exchange: Exchange, manifest: Manifest) -> bool:
     for key in (layout.round_key(0), END, FORK_DRAFT, checkpointed):
         if await exchange.mailbox.get(key) is not None:
             return False
-    return not await exchange.rounds_from(0)
+    # An unfinished copy of a run may have its commits' parameters, but none of their records yet.
+    return not (await exchange.rounds_from(0) or await exchange.damage_of(0))
 
 
 async def remove_if_failed(
