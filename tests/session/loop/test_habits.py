@@ -392,6 +392,7 @@ def check_late(habits):
 
 
 @pytest.mark.parametrize("check", [check_alone, check_in_turn, check_together, check_late])
+@pytest.mark.timeout(900)  # at full size, it runs 400 scripts
 def test_a_script_of_any_habits_does_what_the_plain_one_does(check, sized):
     @settings(max_examples=sized(40, 400))
     @given(all_habits())

@@ -484,7 +484,8 @@ def refused(folder):
     check(TypeError, "group is for a torch.nn.Module", {"w": torch.ones(1).numpy()})
     check(TypeError, "mailbox must be", net(), 3)
     model = zeros()
-    gm.Session(model, folder, algorithm=lockstep(), **QUICK).close()
+    with gm.Session(model, folder, algorithm=lockstep(), **QUICK) as first:
+        first.state_dict()  # or the run would count as a failed attempt
     check(gm.RunConfigMismatch, "sync_every", model, algorithm=lockstep(sync_every=5))
     check(gm.SchemaMismatch, "not in the run", net())
 

@@ -112,7 +112,7 @@ def test_the_ranks_of_the_pretraining_resume_after_a_signal_and_finish(tmp_path,
         before = len(records(run))
         second.until(lambda: len(records(run)) > before)
         assert commands.main(["stop", str(run)]) == 0
-        assert second.wait() == 0, second.stderr
+        assert second.wait() == 1, second.stderr  # torchrun's form of the first rank's 4
         assert "resuming after step" in second.stdout
         assert "round" in second.stdout.splitlines()[-1]
     parts = [part for record in records(run) for part in record["participants"]]
