@@ -70,10 +70,12 @@ def sound(tmp_path_factory):
 
 
 def members_of(value, path=()):
-    """Each part of a JSON value with its path. Of a list, only the first item counts."""
+    """Each part of a JSON value with its path. Of alike items, only the first counts."""
     yield path, value
     if isinstance(value, dict | list):
-        for key in value if isinstance(value, dict) else range(len(value))[:1]:
+        keys = list(value if isinstance(value, dict) else range(len(value)))
+        are_alike = isinstance(value, list) or path[-1:] == ("code",)  # it has each test module
+        for key in keys[:1] if are_alike else keys:
             yield from members_of(value[key], (*path, key))
 
 

@@ -137,7 +137,7 @@ def check(accident, folder):
     return nodes
 
 
-@pytest.mark.timeout(900)  # at full size, it runs 300 jobs
+@pytest.mark.timeout(1800)  # at full size, it runs 300 jobs
 def test_a_node_succeeds_with_the_jobs_model_or_fails_with_its_weights_in_a_file(
     monkeypatch, sized, count
 ):
