@@ -210,7 +210,8 @@ def main() -> int:
         )
         print(f"| {' | '.join(columns)} |", flush=True)
     for name in (name for name in FLEETS if re.search(args.cells, name)):
-        now, before = measured(name), recorded(name)
+        now = measured(name)
+        before = recorded(name)
         is_worse = has_fallen(now, before)
         fallen += is_worse
         print(f"| {name} | | {_shown(now)} | {_shown(before)} | | {'fell' if is_worse else ''} |")

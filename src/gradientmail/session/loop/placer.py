@@ -131,7 +131,8 @@ def _rise_to_base_rate(scheduler: Any, most: int) -> int | None:
         return None
     while before <= rate < base and position_of(scheduler) < most:
         move_to(scheduler, position_of(scheduler) + 1, scheduler.step)
-        before, rate = rate, float(scheduler.get_last_lr()[0])
+        before = rate
+        rate = float(scheduler.get_last_lr()[0])
     return position_of(scheduler) if first < base <= rate else None
 
 

@@ -270,7 +270,8 @@ class Schedulers:
 
         Of the positions that are possible, it is the one closest to the base rate.
         """
-        steps, epochs = self.courses.steps, self.courses.epochs
+        steps = self.courses.steps
+        epochs = self.courses.epochs
         doubtful = steps.doubtful_calls(index, now.steps) + epochs.doubtful_calls(index, now.epochs)
         if doubtful:
             end = self._job_placer.warmup_end(index, target)
