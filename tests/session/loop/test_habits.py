@@ -437,6 +437,11 @@ def test_skipped_steps_across_two_epochs_do_not_look_like_carried_batches_for_go
     check_alone(Habits(accumulation=3, overflows=(0, 1, 2), waits_for_update=True))
 
 
+@pytest.mark.parametrize("handover", [0.3, 0.5])
+def test_a_restart_gets_a_shuffled_epochs_short_batch_in_its_place(handover):
+    check_in_turn(Habits(shuffles=True, drops_last=True, handover=handover))
+
+
 def test_a_short_batch_in_the_middle_of_a_restarts_pass_ends_no_epoch():
     check_in_turn(
         Habits(

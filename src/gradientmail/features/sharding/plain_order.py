@@ -169,10 +169,16 @@ class PlainOrder:
         return [(index * self._sampling.chunk + rank) % self.length for index in range(start, stop)]
 
     def _recut(self, pieces: Iterator[PositionRange], block: int) -> Iterator[Assignment]:
-        """Re-batch to this loader's batch size. The cursor assigns ``block`` examples at a time."""
-        picked = self._picked(self._examples(pieces, block))
+        """Re-batch to this loader's batch size. The cursor assigns ``block`` examples at a time.
+
+        The first pass ends with the data's, so that a restart has the short batch in its place.
+        """
+        first = next(pieces)
+        picked = self._picked(self._examples(itertools.chain([first], pieces), block))
+        done = first.start % self.length // self._batch_positions * self._batching.size
         while True:
-            one_pass = itertools.islice(picked, self._pass_indices)
+            one_pass = itertools.islice(picked, max(self._pass_indices - done, 0))
+            done = 0
             for batch in itertools.batched(one_pass, self._batching.size):
                 places = [place for place, _ in batch]
                 yield Assignment(places, union(span for _, spans in batch for span in spans))
