@@ -10,7 +10,6 @@ later step.
 """
 
 import inspect
-import os
 import sys
 import threading
 from collections import deque
@@ -33,17 +32,14 @@ except ModuleNotFoundError as error:
 
 from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
-from gradientmail.features.admission.jobs import Job
-from gradientmail.features.admission.settings import declared_by, settings_of
 from gradientmail.features.merging.rate_factor import SQRT
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
-from gradientmail.integrations.common.log_claims import suffix_for
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
-from gradientmail.integrations.common.whole_files import staged
-from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
+from gradientmail.integrations.keras_files import keep_files_apart
+from gradientmail.integrations.keras_job import job_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.job_worker import has_elder
@@ -59,10 +55,6 @@ COUNT_EVERY = 100
 """The sample count is read after an epoch's first and last batch, and at this interval between."""
 RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
-DESCRIBED_AT = (0.1, 0.5, 0.9)
-"""A job is identified by its ``learning_rate`` at these values of the run's progress."""
-MAY_DIFFER = ("name", "gradient_accumulation_steps", "loss_scale_factor")
-"""The optimizer's arguments that may differ between the machines of one job."""
 UNSHARDED = LoopCaution(
     subject="data",
     detail="fit reads its data in the same order in every process, so several nodes would all "
@@ -246,21 +238,8 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def separate_files(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
         """Before ``fit`` opens them, keep this node's files apart from those of other nodes."""
-        node = self._options.get("learner_id")
-        callbacks = callbacks if self._manages_outputs else []
-        if any(isinstance(callback, keras.callbacks.ModelCheckpoint) for callback in callbacks):
-            for name in ("save", "save_weights"):
-                wrap(model, name, _save_whole, undo)
-        for callback in callbacks:
-            if isinstance(callback, keras.callbacks.CSVLogger):
-                folder, name = os.path.split(callback.filename)
-                stem, extension = os.path.splitext(callback.filename)  # noqa: PTH122 - or a URL
-                suffix = suffix_for(folder, name, self._mailbox, node, undo)
-                callback.filename = stem + suffix + extension
-            elif isinstance(callback, keras.callbacks.TensorBoard) and (
-                suffix := suffix_for(callback.log_dir, "", self._mailbox, node, undo)
-            ):
-                callback.log_dir += f"/{suffix}"
+        if self._manages_outputs:
+            keep_files_apart(model, callbacks, self._mailbox, self._options.get("learner_id"), undo)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for a checkpoint; empty after the node has left the run."""
@@ -331,13 +310,20 @@ class GradientMailCallback(keras.callbacks.Callback):
         fingerprint = None if self._data is None else self._data.fingerprint
         is_sgd = isinstance(self._optimizer(), keras.optimizers.SGD)
         may_scale = self._learning_rate is not None and not is_sgd
+        job = job_of(
+            self._optimizer(),
+            self._learning_rate,
+            plan,
+            accumulation=fit.accumulation,
+            own_batches=None if self._epoch.number > 0 else self._epoch.batches,
+        )
         session = planned_session.PlannedSession(
             self.model,
             self._mailbox,
             options,
             plan,
             optimizer_kind="ordinary" if may_scale else None,
-            statement=planned_session.statement_of(self._job(plan), plan, fingerprint),
+            statement=planned_session.statement_of(job, plan, fingerprint),
         )
         self.session = session
         self._joined = session
@@ -392,37 +378,6 @@ class GradientMailCallback(keras.callbacks.Callback):
                 if not worker.run_state.keeps_seeds and has_elder(worker):  # else it made the run
                     raise refusal(habit)
                 worker.emit(habit)
-
-    def _job(self, plan: JobPlan) -> Job:
-        """Describe the optimizer and the learning rate."""
-        settings = {"optimizer": type(self._optimizer()).__name__}
-        config = self._initial_config()
-        if self._learning_rate is not None:
-            config["learning_rate"] = None
-            for progress in DESCRIBED_AT:  # in as many digits as machines agree on
-                rate = float(self._learning_rate(progress))
-                settings[f"learning_rate.{100 * progress:.0f}"] = f"{rate:.3g}"
-        declared = declared_by(type(self._optimizer()))
-        settings |= settings_of("optimizer", config, declared, MAY_DIFFER)
-        accumulation = self._fit.accumulation
-        batching = (plan.step_samples // accumulation, accumulation, 1) if plan.step_samples else ()
-        return Job(epochs=plan.epochs, settings=settings, batching=batching)
-
-    def _initial_config(self) -> dict[str, Any]:
-        """Return the optimizer's configuration; empty if earlier training may have changed it."""
-        optimizer = self._optimizer()
-        if self._epoch.number > 0 or not self._has_new_optimizer():
-            return {}
-        try:
-            return optimizer.get_config()
-        except Exception:  # the script's own optimizer or schedule need not have one
-            return {}
-
-    def _has_new_optimizer(self) -> bool:
-        """Whether the optimizer has made no step before this ``fit``."""
-        optimizer = self._optimizer()
-        steps = None if optimizer is None else keras.ops.convert_to_numpy(optimizer.iterations)
-        return steps is not None and steps <= self._epoch.batches
 
     def _optimizer(self) -> Any:
         """Return the model's optimizer, without the wrapper that scales the loss."""
@@ -657,12 +612,3 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.stop_signal = session.stop_signal
             if self._data is not None:
                 self._data.close()
-
-
-def _save_whole(method: Method, filepath: Any, *args: Any, **kwargs: Any) -> Any:
-    """Overwrite a local file that other nodes may be writing or reading."""
-    if not kwargs.get("overwrite") or "://" in str(filepath):
-        return method(filepath, *args, **kwargs)
-    path = Path(filepath)
-    with staged(path.parent, path.parent) as folder:
-        return method(str(folder / path.name), *args, **kwargs)

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +12,7 @@ from gradientmail.backend import backend_for
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.errors import SessionClosed, TrainingIncomplete
-from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
+from gradientmail.events import Callback, Event, HungUp, NeverClosed, TaskFailed
 from gradientmail.events.reporting import EventEmitter, in_words, logger, shown_address
 from gradientmail.features.admission.admission import Admission, Statement
 from gradientmail.features.admission.jobs import JobLog, early_stop
@@ -27,12 +26,11 @@ from gradientmail.features.departures.causes import (
     is_effect_of_signal,
 )
 from gradientmail.features.departures.reporting import DepartureReporter, DepartureWriter
-from gradientmail.features.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
+from gradientmail.features.diagnostics.lost_steps import skipped_flush
 from gradientmail.features.diagnostics.model import model_warnings
 from gradientmail.features.diagnostics.optimizers import OptimizerWatch, StepCheck
 from gradientmail.features.diagnostics.progress import MeanSpeeds
 from gradientmail.features.diagnostics.skipped_steps import SkippedSteps, StepReporter
-from gradientmail.features.diagnostics.speedups import speedup_of
 from gradientmail.features.job.fields import LoopState
 from gradientmail.features.job.holdings import CountReason
 from gradientmail.features.job.last_round import request_end
@@ -41,7 +39,6 @@ from gradientmail.features.job.state import RunState
 from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.main_node.role import MainRole
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
-from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
@@ -58,12 +55,13 @@ from gradientmail.node.rescue import Rescue
 from gradientmail.node.seeds import claim_seed, seed_of_creator
 from gradientmail.node.settings import Settings
 from gradientmail.node.shared_state import SharedState
-from gradientmail.node.slurm import array_task_id
 from gradientmail.node.states import CLOSED
 from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
+from gradientmail.session.last_events import closed, warnings_at_close
 from gradientmail.session.nan_recovery import NanCounter
+from gradientmail.session.node_settings import is_for_published_nodes, settings_for
 from gradientmail.session.ranks.process_group import check_no_replicas, has_ranks
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
@@ -128,7 +126,7 @@ class MainWorker(Worker):
         if arguments is None:
             raise RuntimeError("a worker joins once")
         check_algorithm(arguments.algorithm)
-        settings = self._settings(arguments.options)
+        settings = settings_for(arguments.options, self._leader)
         store = reopened(store_at(arguments.mailbox, emit=self._emit), emit=self._emit)
         self.store = store
         joiner = self._start(arguments, settings, store)
@@ -233,7 +231,7 @@ class MainWorker(Worker):
             check_no_replicas(arguments.model)
         else:
             backend, self.parameters = leader.bind()
-        if arguments.binding.buffers is None and _is_for_published_nodes(arguments):
+        if arguments.binding.buffers is None and is_for_published_nodes(arguments):
             self.parameters.select(())
         if not settings.stage_on_device:
             self.parameters.spare_device()
@@ -262,25 +260,6 @@ class MainWorker(Worker):
         self._pool = backend.pool()
         self._is_running = True
         return joiner
-
-    def _settings(self, options: Mapping[str, object]) -> Settings:
-        """Check the node's options, and add what depends on its ranks and its machine."""
-        processes = [open_sessions.process_tag()]
-        local_ranks = 1
-        if options["learner_id"] is None:
-            options = {**options, "learner_id": array_task_id()}
-        if self._leader is not None:
-            members = self._leader.link.members
-            processes += members.processes
-            local_ranks = members.on_this_machine
-            if options["learner_id"] is None:
-                options = {**options, "learner_id": members.learner_id}
-        settings = Settings.from_arguments(options)
-        has_own_threads = settings.merge_backend is not None and settings.merge_backend.has_threads
-        threads = settings.threads or (1 if has_own_threads else spare_cores(cores(), local_ranks))
-        return replace(
-            settings, processes=tuple(processes), threads=threads, local_ranks=local_ranks
-        )
 
     # Training
 
@@ -511,7 +490,8 @@ class MainWorker(Worker):
             raise
         outcome = self._node.outcome
         if outcome is Outcome.UNCOUNTED or not outcome.keeps_weights:
-            self._warn_of_lost_steps(reason, moved_unseen=outcome is Outcome.UNCOUNTED)
+            for warning in warnings_at_close(self._node, reason):
+                self._emit.unless_blocked(warning)
         is_excused = outcome is Outcome.UNCOUNTED or learner.run_state().is_interrupted
         if outcome is not Outcome.MERGED and is_excused:
             self._rescue.save()
@@ -541,22 +521,6 @@ class MainWorker(Worker):
         if outcome.keeps_weights:
             self._rescue.save()
         return error
-
-    def _warn_of_lost_steps(self, reason: StopReason, *, moved_unseen: bool) -> None:
-        learner = self.learner
-        run = self._node.run
-        event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
-        if event and not learner.run_state().is_finished and not self._is_left_out():
-            self._emit.unless_blocked(event)
-        warning = run_unfinished(learner.run_state(), learner.counts)
-        if warning and reason is StopReason.PROGRAM:
-            self._emit.unless_blocked(warning)
-
-    def _is_left_out(self) -> bool:
-        """Whether ``stop --node`` or outlier clipping drops this node's steps. Both warn too."""
-        records = self.shared_state.job.records
-        parts = filter(None, (record.part_of(self.learner.name) for record in records))
-        return self.shared_state.job.is_out or any(not part.merged_share for part in parts)
 
     def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Leave at once, without publishing or waiting for a round."""
@@ -651,7 +615,8 @@ class MainWorker(Worker):
             while self.shared_state.events:
                 last.append(self.shared_state.events.popleft())
             if self._has_joined:
-                last.append(self._closed(reason))
+                has_failed = self._failure is not None
+                last.append(closed(self._node, self._speeds, reason, has_failed=has_failed))
             self._emit.unless_blocked(*last)
 
         if not at_exit:
@@ -659,29 +624,6 @@ class MainWorker(Worker):
             return
         with suppress(TimeoutError):
             self.thread.call(inline(emit), ABANDON_SECONDS)
-
-    def _closed(self, reason: StopReason | None) -> Closed:
-        clean = reason is not None
-        shared_state = self.shared_state
-        counts = shared_state.job.counts
-        speed, own_speed = self._speeds.read()
-        run = self._node.run
-        steps = counts.step - counts.resumed_at
-        speedup = speedup_of(shared_state.job.records, run.manifest, run.algorithm.total_samples)
-        said = "" if reason is None else reason.value
-        return Closed(
-            learner=self.syncer.settings.learner,
-            rounds_seen=shared_state.rounds_seen,
-            clean=clean,
-            merged_share=counts.merged_share(),
-            steps=steps,
-            reason=said if self._failure is None else "incomplete",
-            progress=shared_state.job.length.committed_share(),
-            samples_per_second=speed,
-            own_samples_per_second=own_speed,
-            unit=run.manifest.unit_name,
-            speedup=speedup if clean and steps and self._failure is None else None,
-        )
 
     def _sign_off(self, cause: Cause, max_wait: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
@@ -708,11 +650,3 @@ class MainWorker(Worker):
         else:  # the training thread may be in a step
             self.shared_state.fail(SessionClosed(CLOSED))
         self._pool.trim()
-
-
-def _is_for_published_nodes(arguments: SessionArguments) -> bool:
-    """Whether the published implementation could join a new run, if that averages no buffers."""
-    algorithm = arguments.algorithm
-    if algorithm is None or algorithm.automatic is not None or arguments.binding.optimizers:
-        return False
-    return "format" not in algorithm.to_json()
