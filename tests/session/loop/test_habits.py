@@ -311,6 +311,8 @@ def check_in_turn(habits):
     check_run(habits, store, [first, second], fewer=fewer, more=more)
     check_last_step(habits, second)
     gaps = [habits.crashes, habits.is_capped, first.skips, second.skips, not habits.has_epochs]
+    batches = len(first.examples) + len(second.examples)
+    gaps.append(batches > len(plain_run(habits).examples))  # those past the data's end are random
     most = 1 + sum(map(bool, gaps)) * (1 + habits.shuffles)
     assert unevenness(habits, [first, second]) <= most, "the data is read unevenly"
 
