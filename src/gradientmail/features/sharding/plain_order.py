@@ -5,7 +5,6 @@ split an epoch exactly, and shuffling needs no memory.
 """
 
 import itertools
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,6 +15,7 @@ from gradientmail.features.sharding.assignments import Assignment, Bookmark, num
 from gradientmail.features.sharding.catalog import DataDescription, Sketch
 from gradientmail.features.sharding.catalog_match import is_same_data
 from gradientmail.features.sharding.grant_queue import GrantSource, PositionRange
+from gradientmail.features.sharding.granted_examples import GrantedExamples
 from gradientmail.features.sharding.loader_shard import ShardOptions
 from gradientmail.features.sharding.order import new_ones_first
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
@@ -25,7 +25,6 @@ from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor
 from gradientmail.features.sharding.samplers import Batching, Sampling
 from gradientmail.features.sharding.upgrade import cursors as upgrade
 from gradientmail.features.sharding.upgrade import examples as hashed
-from gradientmail.utils.spans import Spans, union
 
 
 class PlainOrder:
@@ -70,10 +69,11 @@ class PlainOrder:
     def keys(self) -> Iterator[list[Any]]:
         """Yield the index lists for one pass of the loader."""
         examples = self._sampling.examples
+        count = len(examples)
         is_numbered = self._is_sequential and not self.bookmark.assignments.pairing.is_recut
         for batch in itertools.islice(self.bookmark.upcoming(), self._batches):
             places = self._places_in(batch) if is_numbered else batch
-            yield [examples[place % len(examples)] for place in self._batching.own(places)]
+            yield [examples[place % count] for place in self._batching.own(places)]
 
     def _present_sizes(self) -> tuple[int, int]:
         return len(self._batching.sampler), len(self._loader)
@@ -173,38 +173,23 @@ class PlainOrder:
 
         The first pass ends with the data's, so that a restart has the short batch in its place.
         """
-        first = next(pieces)
-        picked = self._picked(self._examples(itertools.chain([first], pieces), block))
-        done = first.start % self.length // self._batch_positions * self._batching.size
-        while True:
-            one_pass = itertools.islice(picked, max(self._pass_indices - done, 0))
-            done = 0
-            for batch in itertools.batched(one_pass, self._batching.size):
-                places = [place for place, _ in batch]
-                yield Assignment(places, union(span for _, spans in batch for span in spans))
-
-    def _examples(self, pieces: Iterator[PositionRange], block: int) -> Iterator[tuple[int, Spans]]:
-        """Yield each example's position, and the positions that count as trained with it."""
+        sampling = self._sampling
+        size = self._batching.size
         kept = self.length
         if self._batching.drop_last and kept > self._batch_positions:
             kept -= kept % self._batch_positions
-        blocks = math.ceil(kept / block)
-        for number, spans in numbered(pieces, block, self.length, blocks):
-            pass_number, index = divmod(number, blocks)
-            start = pass_number * self.length + index * block
-            stop = min(start + block, (pass_number + 1) * self.length)
-            for position in range(start, stop - 1):
-                yield position, ()
-            yield stop - 1, spans
-
-    def _picked(self, examples: Iterator[tuple[int, Spans]]) -> Iterator[tuple[int, Spans]]:
-        """Yield the indices of this rank's sampler, each with the positions that count with it."""
-        sampling = self._sampling
-        *earlier, last = sampling.picks
-        for chunk in itertools.batched(examples, sampling.chunk):
-            for pick in earlier:
-                yield sampling.place(chunk[pick][0], self.length), ()
-            counted: Spans = ()
-            for _, spans in chunk:
-                counted += spans
-            yield sampling.place(chunk[last][0], self.length), counted
+        first = next(pieces)
+        examples = GrantedExamples(itertools.chain([first], pieces), block, self.length, kept)
+        chunks = itertools.batched(examples, sampling.chunk)
+        picked = (chunk[pick] for chunk in chunks for pick in sampling.picks)
+        done = first.start % self.length // self._batch_positions * size
+        indices = 0
+        while True:
+            for start in range(done, self._pass_indices, size):
+                batch = itertools.islice(picked, min(size, self._pass_indices - start))
+                places = list(map(sampling.place, batch, itertools.repeat(self.length)))
+                if not places:
+                    return
+                indices += len(places)
+                yield Assignment(places, examples.spans_until(sampling.positions_in(indices)))
+            done = 0
