@@ -205,6 +205,43 @@ def test_the_rate_has_the_runs_factor_during_fit_unless_it_is_sgds(optimizer, fa
     assert model.optimizer.learning_rate.numpy() == 0.125
 
 
+@pytest.mark.parametrize("save_freq", ["epoch", 3])
+def test_checkpoints_logs_and_an_interrupted_fit_have_the_scripts_own_rate(save_freq):
+    def rate_of(model):
+        return float(model.optimizer.learning_rate.numpy())
+
+    def interrupt(*_, **__):
+        in_batches.append(rate_of(observer.model))
+        if len(after_epochs) == 2:
+            raise KeyboardInterrupt
+
+    in_batches = []
+    after_epochs = []
+    observer = LambdaCallback(
+        on_train_batch_begin=interrupt,
+        on_epoch_end=lambda *_, **__: after_epochs.append(rate_of(observer.model)),
+    )
+    options = {"total_samples": "trainer", "algorithm": gm.DiLoCo.auto(rate_factor=2.0)}
+    callback = GradientMailCallback("run", learning_rate=lambda _: 0.125, batch_size=32, **options)
+    checkpoint = keras.callbacks.ModelCheckpoint("saved.keras", save_freq=save_freq)
+    with pytest.raises(KeyboardInterrupt):
+        fit(model := new_model(0, Adam()), callback, checkpoint, observer, epochs=3)
+    callback.on_train_begin()  # ends the session
+    assert set(in_batches) == {0.25}
+    assert after_epochs == [0.125, 0.125]
+    assert rate_of(keras.saving.load_model("saved.keras")) == rate_of(model) == 0.125
+
+
+def test_a_rate_that_two_callbacks_would_set_is_refused_until_one_is_removed():
+    halving = keras.callbacks.LearningRateScheduler(lambda epoch: 0.25 / 2**epoch)
+    model = new_model(0, Adam())
+    owner = GradientMailCallback("run", total_samples="trainer", learning_rate=lambda _: 0.125)
+    with pytest.raises(ValueError, match="LearningRateScheduler and the learning_rate="):
+        fit(model, owner, halving, epochs=3)
+    fit(model, GradientMailCallback("run", total_samples="trainer"), halving, epochs=3)
+    assert model.optimizer.learning_rate.numpy() == 0.25 / 4
+
+
 def test_a_fine_tuning_leaves_its_factor_to_the_outer_step(monkeypatch):
     monkeypatch.setattr(gm.Session, "rate_factor", property(lambda _: pytest.fail("it was read")))
     options = {"total_samples": "trainer", "algorithm": gm.DiLoCo.auto(fine_tuning=True)}

@@ -41,6 +41,13 @@ def test_jax_ends_with_the_run():
     assert loss_of(commit.value) == loss_of(names["params"]) < loss_of(new_params()) / 4
 
 
+def test_the_optimizer_for_jax_keeps_its_betas_beside_bfloat16_parameters():
+    setup = snippets("docs/frameworks.md")["JAX"][0].partition("run =")[0]
+    names = {"params": {"weight": jax.numpy.ones(4, "bfloat16")}}
+    exec(setup, names)
+    assert names["opt_state"].hyperparams["b2"] < 1
+
+
 def test_the_snippet_for_nnx_trains():
     @nnx.jit
     def train_step(model, optimizer, batch):

@@ -92,9 +92,9 @@ class RateScaled(Event):
             )
         return as_user_writes(
             "the nodes split this job's training steps. To make up for that, this node multiplies "
-            "its learning rate by up to the square root of the number of nodes, at most 3, and "
-            "shortens its momentum. If you already raised the learning rate, undo that, or start a "
-            "new run with DiLoCo.auto(rate_factor=1)"
+            "its learning rate by up to the square root of the number of nodes, at most 3. In "
+            "PyTorch it also shortens its momentum. If you already raised the learning rate, undo "
+            "that, or start a new run with DiLoCo.auto(rate_factor=1)"
         )
 
 

@@ -36,6 +36,7 @@ from gradientmail.features.merging.rate_factor import SQRT
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
 from gradientmail.integrations.keras_files import keep_files_apart
@@ -55,6 +56,7 @@ COUNT_EVERY = 100
 """The sample count is read after an epoch's first and last batch, and at this interval between."""
 RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
+RATE_SETTERS = (keras.callbacks.LearningRateScheduler, keras.callbacks.ReduceLROnPlateau)
 UNSHARDED = LoopCaution(
     subject="data",
     detail="fit reads its data in the same order in every process, so several nodes would all "
@@ -236,10 +238,19 @@ class GradientMailCallback(keras.callbacks.Callback):
         """``Session.is_main``, during and after training. It is False before."""
         return self._joined is not None and self._joined.is_main
 
-    def separate_files(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
-        """Before ``fit`` opens them, keep this node's files apart from those of other nodes."""
+    def before_fit(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
+        """Check the ``callbacks`` of ``fit``, and control its files until ``undo`` closes."""
+        setters = [each for each in callbacks if isinstance(each, RATE_SETTERS)]
+        if setters and self._learning_rate is not None:
+            raise ValueError(
+                f"{type(setters[0]).__name__} and the learning_rate= of GradientMailCallback both "
+                "set the optimizer's learning rate. Remove one of them"
+            )
         if self._manages_outputs:
             keep_files_apart(model, callbacks, self._mailbox, self._options.get("learner_id"), undo)
+        for name in ("save", "save_weights"):
+            wrap(model, name, self._save_without_factor, undo)
+        undo.callback(self._remove_factor)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for a checkpoint; empty after the node has left the run."""
@@ -388,6 +399,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
         """Count the batches so far. If the run is over, this one is the last."""
         self._advance(batch)
+        if self.session is not None:
+            self._set_rate(self.session)
         self._epoch.begun = self._capped(batch + self._fit.steps_per_execution)
         if self._fit.has_ended or (self.session and self.session.stopping):
             self.model.stop_training = True
@@ -500,6 +513,17 @@ class GradientMailCallback(keras.callbacks.Callback):
             fit.factor = factor
             self.model.optimizer.learning_rate = fit.rate * factor
 
+    def _remove_factor(self) -> None:
+        """Give the optimizer the script's own rate until the next batch, for logs and saves."""
+        fit = self._fit
+        if fit.factor != 1:
+            fit.factor = 1.0
+            self.model.optimizer.learning_rate = fit.rate
+
+    def _save_without_factor(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        self._remove_factor()
+        return method(*args, **kwargs)
+
     # Leaving
 
     def on_test_begin(self, logs: Any = None) -> None:
@@ -530,6 +554,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         """Leave the run if training ends here, but keep ``fit`` going until its next validation."""
         self._advance(max(self._epoch.mean_losses, default=0))  # all batches are logged by now
         self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
+        self._remove_factor()
         fit = self._fit
         *_, before, last = fit.validated
         is_validation_pending = 0 < epoch - last < last - before and not self._epoch.is_last
@@ -544,8 +569,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.model.set_weights(self._fit.final_weights)  # the average has only idle steps
         if self._is_planned and not (self._fit.has_joined or self._epoch.begun):
             self._failure = self._lack_of_epochs()
-        if self._fit.factor != 1:
-            self.model.optimizer.learning_rate = self._fit.rate
+        self._remove_factor()
         self._fit = _Fit()
         is_early = self.model.stop_training  # by a callback after this one
         self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)

@@ -42,8 +42,8 @@ class Node(Protocol):
         """Join the run if that is possible yet. ``fit`` would go on with ``epoch``."""
         ...
 
-    def separate_files(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
-        """Keep this node's files apart from those of other nodes."""
+    def before_fit(self, model: Any, callbacks: list[Any], undo: ExitStack) -> None:
+        """Check the ``callbacks`` of ``fit``, and control its files until ``undo`` closes."""
         ...
 
     def run_batches(self) -> tuple[float, float]:
@@ -166,7 +166,7 @@ def follow_runs() -> None:
         if node is None:
             return method(*args, **kwargs)
         with ExitStack() as undo:
-            node.separate_files(args[0], callbacks, undo)
+            node.before_fit(args[0], callbacks, undo)
             if not (isinstance(arguments["x"], ShardedData) and has_epochs):
                 return method(*args, **kwargs)
             undo.callback(setattr, node, "run_epochs", None)
