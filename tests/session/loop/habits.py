@@ -13,6 +13,8 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 from torch.utils.data import DataLoader
 
+from gradientmail.session.loop.timeline import Rest
+
 BATCH_SIZE = 2
 RATE = 0.05
 WARMUP = 3
@@ -200,6 +202,10 @@ class Update(NamedTuple):
     """Whether the node had met the short batch, or had heard of it."""
     has_records: bool
     """Whether the run had shown the node how a script calls its schedulers."""
+    knows_carry: bool
+    """Whether the node has heard that a step takes batches from the epoch before."""
+    unseen_skips: int
+    """The steps of the pass before it, if all were skipped. That looks like an evaluation."""
 
 
 class Handover(Exception):
@@ -280,6 +286,10 @@ class Process:
         self.checkpoint = None
         self.has_read_last_pass = True
         """Whether it has read its last pass to the end, and has made no step after that."""
+        self.real_steps_in_pass = 0
+        """The steps of the present pass that the scaler has not skipped."""
+        self.unseen_skips = 0
+        """As in ``Update``."""
         self._accumulated = []
 
     def _step_schedulers(self):
@@ -406,12 +416,16 @@ class Process:
         habits = self.habits
         cap = habits.batches if habits.is_capped else None
         is_open = False
+        seems_look = False
+        self.real_steps_in_pass = 0
+        first_try = self.tries
         batches = itertools.islice(loader, cap if habits.cap == "islice" else None)
         for count, numbers in enumerate(batches, 1):
             if habits.cap == "break before" and count - 1 == cap:
                 break
             if len(numbers) < BATCH_SIZE:
                 self.before_batch(self)
+                seems_look = self.real_steps_in_pass == 0
                 break
             self._backward(numbers)
             counter = self.own_batches if habits.has_global_counter else count
@@ -428,9 +442,12 @@ class Process:
                 break
         has_rest = is_open and habits.steps_on_rest
         if has_rest:
+            self.unseen_skips = 0 if self.real_steps_in_pass else self.tries - first_try
             self._step()
+            self.unseen_skips = 0
         is_skipped = self.tries - 1 in habits.overflows
         seems_open = has_rest or (is_skipped and habits.steps_on_rest)  # a step may yet follow
+        seems_open |= seems_look  # a pass that is left before any step may be a look at the data
         self.has_read_last_pass = not (seems_open or habits.is_capped or habits.spared_steps)
         self.last_skips += is_skipped
 
@@ -500,6 +517,8 @@ class Process:
         known = (
             clock is None or bool(clock.timeline.dropped),
             clock is None or any(state.phases for state in clock.run.state.loops),
+            clock is None or clock.timeline.rest is Rest.CARRIED,
+            self.unseen_skips,
         )
         if overflows:
             self.model.bias.grad.fill_(math.inf)
@@ -529,5 +548,6 @@ class Process:
         self._accumulated = []
         self.tries += 1
         self.skips += overflows
+        self.real_steps_in_pass += not overflows
         if isinstance(self.session, NoSession):
             self.session.global_step += 1

@@ -168,11 +168,11 @@ def check_rates(habits, process, processes):
     grows = (new.step + drift(habits, process, old) > old.step for old, new in pairwise(before_end))
     assert all(grows), f"the global step does not grow: {[update.step for update in firsts]}"
     reached = 0
-    for update in updates:
+    for update in updates if are_calls_clear(habits, processes) else ():
         # A scheduler may be left alone in a skipped step, on this node or on the one before it.
         held = len(habits.left_out_calls) * (1 + process.is_late) + late_steps
         # A pass that is left right after a skipped step seems not to have used its last batch.
-        hidden = update.last_skips if habits.is_capped else 0
+        hidden = update.last_skips * habits.is_capped + update.unseen_skips
         # Without a record, a node that starts after the turn takes the decay to run from step 0.
         early = TURN * (has_turns and updates[0].step >= TURN and not update.has_records)
         off = drift(habits, process, update)
@@ -187,10 +187,22 @@ def check_rates(habits, process, processes):
             assert habits.is_capped or habits.spared_steps or off, f"past the end: {update}"
 
 
+def are_calls_clear(habits, processes):
+    """In epochs of one step, a node that sees a missed call first takes the others for epochs'."""
+    missed = habits.left_out_calls.intersection(habits.missed_calls)
+    has_missed = any(each.has_company and missed & {*range(each.tries)} for each in processes)
+    return not (has_missed and habits.steps_on_rest and habits.epoch_steps == 1)
+
+
 def is_step_known(habits, process, update):
     """A node cannot tell accumulated batches from skipped steps until it has made two in a row."""
     if habits.steps_on_rest or not (habits.has_epochs or habits.has_global_counter):
         return True
+    carries = (
+        habits.has_epochs and habits.has_global_counter and habits.batches % habits.accumulation
+    )
+    if carries and process.has_company and update.epoch and not update.knows_carry:
+        return False  # its own steps may all have been within one epoch
     if not update.tries:
         return habits.accumulation == 1 or (habits.has_epochs and not process.is_late)
     idle = {each.tries for each in process.updates if not each.rate}
@@ -442,6 +454,30 @@ def test_skipped_steps_across_two_epochs_do_not_look_like_carried_batches_for_go
 @pytest.mark.parametrize("handover", [0.3, 0.5])
 def test_a_restart_gets_a_shuffled_epochs_short_batch_in_its_place(handover):
     check_in_turn(Habits(shuffles=True, drops_last=True, handover=handover))
+
+
+def test_a_look_at_the_data_gets_a_batch_also_if_the_short_one_comes_first():
+    habits = Habits(epochs=6, batches=7, accumulation=4, rest="global counter", drops_last=True)
+    for _ in range(5):  # which node gets that batch is chance
+        check_together(replace(habits, looks="peek", nodes=3))
+
+
+def test_a_step_after_the_short_batch_ends_the_epoch_too():
+    habits = Habits(epochs=3, batches=10, accumulation=2, rest="after the pass", drops_last=True)
+    for _ in range(5):
+        check_late(replace(habits, makes_loaders=True, overflows=(5,), handover=0.1, nodes=3))
+
+
+def test_a_node_whose_steps_were_all_idle_may_stop_early():
+    habits = Habits(batches=1, accumulation=4, rest="after the pass", overflows=(1,), stop="break")
+    for _ in range(5):
+        check_together(replace(habits, makes_loaders=True, waits_for_update=True, nodes=3))
+
+
+def test_a_step_across_two_epochs_has_the_rate_of_its_global_step():
+    habits = Habits(epochs=6, batches=7, accumulation=4, rest="global counter", drops_last=True)
+    for _ in range(5):
+        check_late(replace(habits, first=1, handover=0.65, nodes=3))
 
 
 def test_a_short_batch_in_the_middle_of_a_restarts_pass_ends_no_epoch():

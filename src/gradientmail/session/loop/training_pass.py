@@ -41,7 +41,8 @@ class TrainingPass:
         self.steps = 0
         self._is_in_iteration = False
         self._has_dropped = False
-        self._ends_in_short_batch = False
+        self.ends_in_short_batch = False
+        """Whether the script has left the pass at the short batch, with or without a step."""
         self._length_reads = reader.length_reads
         self._ends_by_data = not (is_lasting or reader.options.name) and clock.is_from_start
         reader.begin_pass(
@@ -60,7 +61,7 @@ class TrainingPass:
     @property
     def was_left_early(self) -> bool:
         """Whether the script has dropped the pass before the epoch's end."""
-        is_unread = not (self.is_complete or self._ends_in_short_batch)
+        is_unread = not (self.is_complete or self.ends_in_short_batch)
         is_unread &= self.iterations < self.batches
         return is_unread and self.clock.position < self.clock.end and not self.clock.is_over
 
@@ -89,7 +90,7 @@ class TrainingPass:
         is_at_end = self.is_missed or clock.position >= clock.end or clock.run.state.is_finished
         if self._ends_by_data and self.steps and not (clock.pending or self.is_missed):
             is_at_end = self._is_data_at_end(is_at_end)
-        if not is_at_end:
+        if not (is_at_end and self.iterations):
             return False
         if not clock.pending:
             return self.steps > 0
@@ -172,6 +173,7 @@ class TrainingPass:
         self.drop_batch()
         self.iterations += 1
         self._has_dropped = True
+        self.ends_in_short_batch = True
         self.complete()
 
     def end_iteration(self) -> None:
@@ -206,7 +208,7 @@ class TrainingPass:
         clock = self.clock
         untrained = 0
         if self._is_in_iteration:
-            self._ends_in_short_batch = self._is_batch_short
+            self.ends_in_short_batch = self._is_batch_short
             has_stepped = clock.end_iteration(is_overdue=True)
             self._is_in_iteration = False
             self.iterations += has_stepped
