@@ -13,7 +13,7 @@ The setups adamw, muon, lion and sgd train a transformer, and mlp and conv train
 SGD. With Adam, denoiser restores pictures, policy learns by policy gradient, ppo balances a
 pole, gan trains two adversaries, and few trains a classifier on a small data set for 37 epochs.
 recommender trains sparse embeddings, and unscaled is adamw with an optimizer that the library
-cannot adjust, as in JAX and Keras.
+cannot adjust, as in a loop that counts its own steps.
 
 The speedup is the steps that one machine needs for the same validation loss at the script's
 learning rate, divided by a node's steps. It is interpolated between runs whose lengths double.
