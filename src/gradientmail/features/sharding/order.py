@@ -11,7 +11,7 @@ POSITIONS = 2**61
 """A cursor begins below this, so that its positions fit into 64 bits."""
 EPOCH_CYCLE = 2**24
 """Data that is made for one epoch begins at a pass whose number, modulo this, is that epoch."""
-BLOCK = 512
+BLOCK = 4096
 """The positions that are shuffled at once. One at a time would cost a small model a tenth more."""
 
 
@@ -21,7 +21,7 @@ def shuffled(position: int, length: int) -> int:
     return _shuffled_block(epoch, length, place // BLOCK)[place % BLOCK]
 
 
-@lru_cache(maxsize=128)
+@lru_cache(maxsize=16)
 def _shuffled_block(epoch: int, length: int, block: int) -> list[int]:
     """Return the indices at one block of an epoch's positions.
 
