@@ -21,6 +21,8 @@ THIRD_PARTY = {
         "backend/keras.py",
         "integrations/keras.py",
         "integrations/keras_data.py",
+        "integrations/keras_files.py",
+        "integrations/keras_job.py",
         "integrations/keras_epochs.py",
     },
     "mlx": {"backend/mlx.py"},
