@@ -134,7 +134,13 @@ def test_passing_finished_trials_reads_each_a_few_times(monkeypatch, seed):
     start_process(monkeypatch)
     reads = []
     get = gm.FilesystemMailbox.get
-    monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda *key: reads.append(1) or get(*key))
+
+    def counted_get(mailbox, key):
+        if Path(mailbox.path).is_relative_to(Path.cwd()):  # another test's session may still poll
+            reads.append(key)
+        return get(mailbox, key)
+
+    monkeypatch.setattr(gm.FilesystemMailbox, "get", counted_get)
     counts = []
     for number in range(40):
         trials = sweep.Sweep(RUN)
@@ -143,7 +149,7 @@ def test_passing_finished_trials_reads_each_a_few_times(monkeypatch, seed):
             assert trial.number == number
         counts.append(len(reads))
     print(counts)
-    assert counts[-1] - counts[-2] == counts[2] - counts[1]
+    assert counts[-1] - counts[-2] == counts[2] - counts[1] > 0
     assert counts[-1] < 40 * (counts[2] - counts[1] + 4)
 
 
