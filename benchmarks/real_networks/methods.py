@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.core.syncer import run_creation
+from gradientmail.features.first_upload import shared_upload
 from gradientmail.features.options.auto import THIN, for_size
 from real_networks.network import address, publish, use_address_as_host_name, wait_for
 from real_networks.padding import PaddedMailbox
@@ -59,7 +59,7 @@ def gradientmail(
     """
     if stands_for:
         options["algorithm"] = _options_for(stands_for)
-        run_creation.CHECKED_BYTES = 0  # the nodes of a large model share its first upload
+        shared_upload.CHECKED_BYTES = 0  # the nodes of a large model share its first upload
     url = f"s3://{BUCKET}/run"
     session = gm.Session(
         loop.model,
