@@ -2,9 +2,10 @@
 
 import pickle
 import signal
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 
 import equinox as eqx
 import jax
@@ -20,6 +21,7 @@ from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
+from gradientmail.backend.jax import JaxParameters
 from gradientmail.node.learner import Learner
 from gradientmail.testing.backend_contract import BackendContract
 from gradientmail.testing.backend_parameters import BackendParameters
@@ -378,3 +380,17 @@ def test_a_filter_leaves_the_base_untrained_and_a_small_one_comes_from_the_run(t
             session.step(samples=1)
     assert same(leaves(first.out.lora), leaves(second.out.lora))
     assert (first.out.kernel[...] == second.out.kernel[...]).all()
+
+
+def test_a_loop_queues_few_steps_while_it_awaits_a_commit(monkeypatch):
+    waited_at = []
+    monkeypatch.setattr("gradientmail.node.learner.QUEUED_SECONDS", 0)
+    monkeypatch.setattr(JaxParameters, "finish_steps", lambda _: waited_at.append(step))
+    tree = gm.Tree(new_params())
+    never_commits = gm.DiLoCo(4, 1, quorum_size=2, sync_warmup=0)
+    with suppress(KeyboardInterrupt), gm.Session(tree, "run", algorithm=never_commits) as session:
+        for step in range(200):  # noqa: B007 - the patched method reads it
+            tree.value = descend(tree.value)
+            session.step(samples=1)
+        raise KeyboardInterrupt  # closing would wait for that commit
+    assert max(later - earlier for earlier, later in pairwise([*waited_at, 200])) <= 4

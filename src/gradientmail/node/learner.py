@@ -1,9 +1,11 @@
 """The learner with all features, and the run's state as a training loop sees it."""
 
+import math
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import perf_counter, thread_time
+from typing import override
 
 from gradientmail.backend.base import Parameters
 from gradientmail.core.learner import learner as core
@@ -26,6 +28,10 @@ from gradientmail.node.shared_state import SharedState
 
 MOST_DISCARDS = 3
 """After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
+QUEUED_SECONDS = 0.25
+"""While a commit is awaited, a device has at most this much work queued, or ``FEWEST_QUEUED``."""
+FEWEST_QUEUED = 2
+"""With this many steps queued, the host still prepares one while the device computes another."""
 SEED_BITS = 31
 """NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
 
@@ -50,6 +56,7 @@ class Learner(core.Learner):
         """The model must already hold the shared state's anchors."""
         job = shared_state.job
         self._job = job
+        self._queues_steps = type(parameters).finish_steps is not Parameters.finish_steps
         self.seed = secrets.randbits(SEED_BITS)
         self._keeps_seeds = False
         self.elders = Elders(job, name, len(run.fragments))
@@ -87,6 +94,19 @@ class Learner(core.Learner):
             is_uploading=lambda: shared_state.model_state.is_storing,
         )
         hooks.gate = self.job_end
+
+    @override
+    def schedule_publish(self) -> None:
+        """While a commit is awaited, also act after every few steps.
+
+        Acting waits for the device. Otherwise a loop in JAX would queue dozens of steps meanwhile,
+        and the commit could be loaded only after all of them.
+        """
+        super().schedule_publish()
+        if self._queues_steps and math.isinf(self.snapshots.due_at()):
+            seconds = self.step_time.seconds or math.inf
+            queued = max(int(QUEUED_SECONDS / seconds), FEWEST_QUEUED)
+            self._act_at = min(self._act_at, self.counts.step + queued)
 
     def keep_seeds(self, seed: int) -> None:
         """Use this ``seed``, and leave the script's own random generators alone."""
