@@ -2,7 +2,7 @@
 
 The published version made 34–40 requests a round a node at poll 0.5 s and rounds of 2 s: 28 of them
 LISTs, 5 PUTs. A quarter of what those cost is the most that a round may cost here, also where it
-takes a minute. ``docs/results.md`` has the figures.
+takes a minute. ``benchmarks/trials.md`` has the figures.
 """
 
 import asyncio
