@@ -145,3 +145,15 @@ def test_a_live_process_with_this_nodes_name_keeps_its_run(tmp_path):
     with Forked(linger, tmp_path) as older:
         older.until(Path("joined").exists)
         assert held(2, learner_id="same") == [1, 1]
+
+
+@pytest.mark.timeout(30)
+def test_a_creator_joins_although_no_listing_shows_its_description_yet():
+    class Lagging(gm.MemoryMailbox):
+        async def list(self, prefix, /, *, after=""):
+            keys = await super().list(prefix, after=after)
+            return [key for key in keys if not key.startswith("starts/jobs/")]
+
+    store = Lagging()
+    gm.Session({"weights": np.zeros(2, np.float32)}, store, algorithm=RARE_ROUNDS).close()
+    assert len(asyncio.run(gm.MemoryMailbox.list(store, "starts/jobs/"))) == 1

@@ -115,11 +115,13 @@ class JobLog:
         self._mailbox = mailbox
         self._run_id = run_id
         self._next = 0
+        self._taken = set[str]()
+        """The keys that ``append`` has found or made, which a listing may not show yet."""
 
     async def keys(self) -> list[str]:
         """Return the keys of the revisions, the oldest first."""
         stored = await self._mailbox.list(job_prefix(self._run_id))
-        keys = sorted(key for key in stored if parse_job_key(key) is not None)
+        keys = sorted(key for key in {*stored, *self._taken} if parse_job_key(key) is not None)
         self._next = (parse_job_key(keys[-1]) or 0) + 1 if keys else 0
         return keys
 
@@ -140,7 +142,9 @@ class JobLog:
     async def append(self, revision: Revision) -> bool:
         """Store the revision that follows ``newest``. Return False if another node was quicker."""
         key = job_key(self._run_id, self._next)
-        return await self._mailbox.put_if_absent(key, canonical(revision))
+        is_first = await self._mailbox.put_if_absent(key, canonical(revision))
+        self._taken.add(key)
+        return is_first
 
     async def add_mark(self, mark: str) -> None:
         """Record a fact about the job that is too small or too frequent for a revision."""
