@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from tests.promises.callbacks import record_callbacks
@@ -32,6 +33,7 @@ from tests.promises.values import values
 from tests.recordings import ARCHIVES, pack
 
 from gradientmail.commands import main
+from gradientmail.features.admission import admission
 
 MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail": (),
@@ -131,7 +133,9 @@ def record_release(target: Path) -> None:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
+    # The tests that continue these runs will have been edited, so their code is no part of a job.
+    without_code = patch.object(admission, "project_sources", dict)
+    with tempfile.TemporaryDirectory() as scratch, without_code:
         recorded = Path(scratch, f"version-{sys.argv[1]}")
         record_release(recorded)
         pack(ARCHIVES / f"{recorded.name}.tar.xz", recorded)
