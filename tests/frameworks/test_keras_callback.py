@@ -199,10 +199,10 @@ def test_the_rate_has_the_runs_factor_during_fit_unless_it_is_sgds(optimizer, fa
     rates = []
     observer = LambdaCallback(on_train_batch_begin=note)
     options = {"total_samples": "trainer", "algorithm": gm.DiLoCo.auto(rate_factor=2.0)}
-    callback = GradientMailCallback("run", learning_rate=lambda _: 0.125, batch_size=32, **options)
+    callback = GradientMailCallback("run", learning_rate=lambda _: 2**-7, batch_size=32, **options)
     fit(model := new_model(0, optimizer()), callback, observer, epochs=2)
-    assert set(rates) == {0.125 * factor}
-    assert model.optimizer.learning_rate.numpy() == 0.125
+    assert set(rates) == {factor * 2**-7}
+    assert model.optimizer.learning_rate.numpy() == 2**-7
 
 
 @pytest.mark.parametrize("save_freq", ["epoch", 3])

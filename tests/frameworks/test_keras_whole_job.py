@@ -26,7 +26,7 @@ def fit(noting, mailbox, data, options):
             note(examples)
             if noting.seen is not None:
                 count = keras.ops.count_nonzero(self.tensors[0].value)
-                self.seen.assign(keras.ops.zeros(oracle.BUFFER) + count)
+                self.seen.assign(keras.ops.zeros(oracle.BUFFER) + keras.ops.cast(count, "float32"))
             return sum(keras.ops.take(tensor, examples) for tensor in self.tensors)
 
     def note(examples):

@@ -70,6 +70,8 @@ def test_what_concerns_only_the_machine_may_differ(first, second):
     ],
 )
 def test_a_declared_setting_must_be_the_same(kind, edit, name):
+    if kind is trl.GRPOConfig and not all(hasattr(kind, setting) for setting in edit):
+        pytest.skip("this version of TRL lacks the setting")
     usual = {"num_generations": 2} if kind is trl.GRPOConfig else {}
     train(kind=kind, **usual)
     with pytest.raises(gm.RunConfigMismatch, match=name):

@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from tests.lasting_runs import leave_lasting_run
 from tests.zero.kit import BUCKETS, STAGE_3, weights
 from torch import nn
 
@@ -72,7 +73,7 @@ def joins_and_trains():
     events = []
     options = {"buffers": "average", "callbacks": [events.append]}
     if dist.get_rank() == 0:
-        gm.Session(plain, "run", algorithm=run, **options).close()
+        leave_lasting_run(gm.Session(plain, "run", algorithm=run, **options))
         assert "embedding.weight[0:" in Path("run/manifest.json").read_text("utf-8")
     engine = partitioned_engine()
     first = trained_weights(plain)

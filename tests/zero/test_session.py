@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from tests.lasting_runs import leave_lasting_run
 from tests.zero.kit import BUCKETS, STAGE_3, masters, weights
 from torch import nn
 
@@ -82,7 +83,7 @@ def joins(config, algorithm=None):
     for parameter in other.parameters():
         parameter.data *= -2
     if dist.get_rank() == 0:
-        gm.Session(other, "run", algorithm=algorithm).close()
+        leave_lasting_run(gm.Session(other, "run", algorithm=algorithm))
     train(engine, 3)
     remainder = masters(engine) - weights(engine)
     assert remainder.any() or dtype == torch.float32

@@ -263,7 +263,7 @@ def with_lora():
     check_restored(events)
     if dist.get_rank() == 0:
         plain = adapted(plain)
-        with gm.Session(plain, "run", callbacks=[events.append]) as session:
+        with gm.Session(plain, "run", restart=True, callbacks=[events.append]) as session:
             assert session.progress == 1
             assert session.algorithm.rate_factor is not None, "frozen weights make a fine-tuning"
         commit = {
