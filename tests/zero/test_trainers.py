@@ -246,6 +246,7 @@ def with_lora():
             total_samples="trainer",
             algorithm=gm.DiLoCo.auto(sync_every=4, sync_warmup=0, fragments=1, overlap_steps=0),
             learner_id="a",
+            restart=True,
             callbacks=[events.append],
         )
         data = {"train_dataset": rows(32), "eval_dataset": rows(4)}
