@@ -176,6 +176,28 @@ def test_a_round_closes_when_every_live_learner_has_reported_though_the_quorum_i
     run_virtual(main, limit_seconds=500)
 
 
+@pytest.mark.parametrize(("fragments", "rounds"), [(1, 17), (2, 18)])
+def test_a_quorum_does_without_a_flushed_learner_while_another_ends_its_grant(
+    fragments, rounds
+) -> None:
+    """After that it counts again, since it may have been restarted."""
+
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=8, fragments=fragments, quorum_size=2))
+        nodes = [world.node("a"), world.node("idle")]
+        for node in nodes:
+            await node.join()
+        for number in range(fragments):
+            payload = delta_payload(world.archive, number)
+            plant_snapshot(world.archive, number, "idle", payload, final=True)
+        await nodes[0].train(400)
+        assert world.archive.rounds() == rounds
+        for node in nodes:
+            await node.kill()
+
+    run_virtual(main, limit_seconds=5000)
+
+
 def test_a_crashed_learner_is_waited_for_until_its_lease_is_stale() -> None:
     async def main() -> None:
         algorithm = DiLoCo(sync_every=8, fragments=2, quorum_size=2)

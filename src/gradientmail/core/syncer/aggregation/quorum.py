@@ -6,6 +6,7 @@ The ``Pacing`` says which nodes are worth waiting for, and ``waits.py`` for how 
 from enum import Enum, auto
 from typing import NamedTuple
 
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.pacing import Pacing
@@ -14,6 +15,10 @@ from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.facts import QuorumLacking
 from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.utils.daemon_calls import all_ended
+
+FLUSHED_ROUNDS = 16
+"""For at least this many rounds after a learner's flush, none waits for it. At the end of a job,
+the others need that long for the data that they have claimed."""
 
 
 class QuorumFacts(NamedTuple):
@@ -90,6 +95,8 @@ class SnapshotWaiter:
         self._first_round = first_round
         self._finals_sent = finals_sent
         self._quorum_size = context.run.algorithm.quorum_size
+        self._recent: dict[int, RoundRecord] = {}
+        """Records by round. With few fragments, they go back further than the commit log's."""
 
     async def collect(self, collector: Collector) -> Waited | None:
         """Collect until the round can close; None if it is already committed or this node stops."""
@@ -188,8 +195,11 @@ class SnapshotWaiter:
 
     def _training(self, collector: Collector) -> set[str]:
         """Return the live learners, but for those whose last steps this fragment already has."""
+        oldest = collector.round - FLUSHED_ROUNDS
+        kept = {number: record for number, record in self._recent.items() if number >= oldest}
+        self._recent = kept | self._poller.commit_log.history
         flushed = set[str]()
-        for record in self._poller.commit_log.history.values():
+        for _, record in sorted(self._recent.items()):
             if record.fragment == collector.fragment.index:
                 flushed.update(part.learner for part in record.participants if part.final)
             flushed.difference_update(one.learner for one in record.participants if not one.final)
