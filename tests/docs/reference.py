@@ -15,6 +15,8 @@ PAGE = ROOT / "docs/api.md"
 MARKED = re.compile(r"^(<!-- api: (.*?) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
 WIDTH = 100
 ARGUMENTS = re.compile(r"^Args:\n( +.*\n?)+", re.MULTILINE)
+TRAINERS = re.compile(r"^## Trainers\n.*?(?=^## )", re.MULTILINE | re.DOTALL)
+ITEM = re.compile(r"^- `\w+`:.*\n( +.*\n)*", re.MULTILINE)
 ELSEWHERE = {"Session": "[Options](options.md#session) explains the arguments.\n"}
 """What stands in place of the arguments that ``tables.py`` writes into another page."""
 
@@ -27,7 +29,20 @@ def current_page() -> str:
         marker, names = found.groups()
         return f"{marker}\n{entry(package, *names.split())}\n\n"
 
-    return MARKED.sub(generated, PAGE.read_text("utf-8"))
+    return without_repeats(MARKED.sub(generated, PAGE.read_text("utf-8")))
+
+
+def without_repeats(page: str) -> str:
+    """Leave out the arguments of a trainer's callback that an earlier one explains alike."""
+    seen = set()
+
+    def once(item: re.Match) -> str:
+        words = tuple(item[0].split())
+        is_new = words not in seen
+        seen.add(words)
+        return item[0] if is_new else ""
+
+    return TRAINERS.sub(lambda section: ITEM.sub(once, section[0]), page)
 
 
 def entry(package: griffe.Module, path: str, *members: str) -> str:

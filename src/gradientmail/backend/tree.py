@@ -1,4 +1,9 @@
-"""``Tree``, which holds a JAX model for a session. This module does not import JAX."""
+"""``Tree``, which holds a JAX model for a session. This module does not import JAX.
+
+A session loads global weights when it joins, in ``step``, in ``close`` and in ``align``. One holder
+serves all four, and notices a loop that discards them, which a ``step`` that returned them could
+not.
+"""
 
 from dataclasses import dataclass
 from typing import Any

@@ -2,6 +2,9 @@
 
 Create-once is a conditional write. A store that ignores the condition would let two nodes commit
 one round, so a mailbox tests the condition before its first put.
+
+A list of known good stores would go out of date. A check for the object before an unconditional
+write is no substitute either, since two nodes can both pass it.
 """
 
 import random

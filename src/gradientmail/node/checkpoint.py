@@ -7,6 +7,9 @@ set. ``carry`` does not apply on loading: it needs the last snapshot, and the st
 
 It also holds the buffers and frozen parameters that the node has changed. They are loaded unless
 the run has a newer version of them.
+
+Adding the saved steps to a newer commit would give stale gradients full weight. The parameters are
+saved because joining overwrites those that the script has loaded from its checkpoint.
 """
 
 from collections.abc import Mapping

@@ -5,6 +5,9 @@ cannot simply ignore SIGTERM: at exit, its parent sends that signal and waits. S
 the signals, and one thread looks at their sender. That needs ``sigtimedwait``, which macOS lacks.
 
 A worker is a daemonic child of ``multiprocessing``. Nothing would end any other child.
+
+A ``worker_init_fn`` would run too late in a spawned worker, whose other threads can already receive
+the signal.
 """
 
 import multiprocessing

@@ -2,6 +2,9 @@
 
 Otherwise the nodes with the least data would finish first, and the model would forget that data.
 A node that is ahead waits a little in each step. To the rounds it is then a slower machine.
+
+A pause until the others have caught up would give rounds with a single data set, and a few of those
+make a classifier forget the other classes.
 """
 
 import math

@@ -1,4 +1,13 @@
-"""Sets a model's averaged buffers, such as batch norm's statistics, to the nodes' mean."""
+"""Sets a model's averaged buffers, such as batch norm's statistics, to the nodes' mean.
+
+They get no momentum, which could take a falling variance below zero, and for the same reason no
+quantization. Clamping would leave wrong values, and sending values instead of changes would let
+constant tables drift. Only norm statistics are averaged by default, since a mean of two codebooks
+is no codebook.
+
+When a node loads a commit, its statistics keep the steps since their snapshot, or they would lag
+behind the weights. The result stays between the commit and the node's own value.
+"""
 
 from collections.abc import Container
 from dataclasses import dataclass

@@ -2,6 +2,8 @@
 
 Snapshots cannot carry them reliably: one may miss its round, as the snapshot after a long
 evaluation often does.
+
+Nor could the rounds' records, since the last evaluation comes after the node has left.
 """
 
 from collections import deque

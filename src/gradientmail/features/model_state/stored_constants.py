@@ -2,6 +2,9 @@
 
 The object is a safetensors payload, followed by its SHA-256. It is created once, so that of the
 nodes that start together, all get the values of one.
+
+The node that has drawn a random pooler may be dead when the next one joins. So the first node
+stores in advance what looks random. The pretrained base would be too large to store.
 """
 
 import hashlib

@@ -4,6 +4,9 @@ Loaders that would have the same order on one machine, and that start in the sam
 the same batches, so those still match after sharding. That holds only while they are read
 in lockstep: a loader that falls behind the first, or runs ahead of it, permanently gets its own
 cursor.
+
+The parts of a data mixture begin just like a pair, so only a lead tells them apart. It must be a
+long one, or a loader that is prefetched or read in bursts would be misaligned.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""An adaptive sync interval (period): each round's record states it in seconds, not in steps."""
+"""An adaptive sync interval (period): each round's record states it in seconds, not in steps.
+
+A fine-tuning job's interval may have fewer steps than there are fragments, so several rounds may
+share a step. Fewer fragments would need more memory, and are chosen before any step is timed.
+"""
 
 import math
 from dataclasses import dataclass

@@ -27,9 +27,8 @@ class CloudMailbox:
     """Objects in a store of obstore. Safe from many processes, machines, threads and event loops.
 
     ``open_mailbox`` makes one for a ``gs://``, ``az://`` or ``abfss://`` URL. Requests run on
-    daemon threads of the instance. A cancelled put creates the object from the bytes as they were
-    before the cancellation, or not at all. A mailbox can be pickled if its store can. Once a
-    process has used one, a child made by fork can use none: start children with ``spawn``.
+    daemon threads of the instance. A mailbox can be pickled if its store can. Once a process has
+    used one, a child made by fork can use none: start children with ``spawn``.
 
     Raises ``MailboxUnavailable`` if the store does not answer, is too busy, or drops a transfer.
     Raises ``MailboxRefused``, with advice, if the bucket, credentials or a permission are missing,

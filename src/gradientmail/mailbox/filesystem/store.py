@@ -63,8 +63,7 @@ MAX_READ = 2**30
 class FilesystemMailbox:
     """Objects as files below ``path``. Safe from many processes, machines, threads and loops.
 
-    I/O runs in the default executor of the running event loop. A cancelled put creates the
-    object from the bytes as they were before the cancellation, or not at all.
+    I/O runs in the default executor of the running event loop.
 
     Raises ``MailboxUnavailable`` if the disk or the mount does not answer, or if the root is gone;
     an open mailbox never recreates its root. A full disk, missing permission and the like are

@@ -37,10 +37,9 @@ BATCH = 1000
 class S3Mailbox:
     """Objects in an S3 bucket. Safe from many processes, machines, threads and event loops.
 
-    boto3 finds the credentials in the environment, in ``~/.aws`` or in the machine's role. They
-    are looked up again when they expire. Requests run on up to ``max_concurrency`` daemon threads
-    of the instance. A cancelled put creates the object from the bytes as they were before the
-    cancellation, or not at all.
+    boto3 finds the credentials in the environment, in ``~/.aws`` or in the machine's role. They are
+    looked up again when they expire. Requests run on up to ``max_concurrency`` daemon threads of
+    the instance.
 
     Raises ``MailboxUnavailable`` if the store does not answer, is too busy, or drops a transfer.
     Raises ``MailboxRefused``, with advice, if the bucket or a permission is missing, or if the

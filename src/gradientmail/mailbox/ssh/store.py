@@ -48,8 +48,7 @@ class SshMailbox:
     """Objects as files on a host with OpenSSH. Safe from many processes, threads and event loops.
 
     ``open_mailbox`` makes one for an ``ssh://`` URL. Each process logs in several times with the
-    program ``ssh``, and again after a connection has dropped. A cancelled put creates the object
-    from the bytes as they were before the cancellation, or not at all.
+    program ``ssh``, and again after a connection has dropped.
 
     Raises ``MailboxUnavailable`` if the host does not answer, if its disk fails or is full, or if
     the folder has gone; a mailbox never makes it a second time. Raises ``MailboxRefused``, with
