@@ -16,7 +16,8 @@ MARKED = re.compile(r"^(<!-- api: (.*?) -->\n).*?(?=^<!-- end -->)", re.MULTILIN
 WIDTH = 100
 ARGUMENTS = re.compile(r"^Args:\n( +.*\n?)+", re.MULTILINE)
 TRAINERS = re.compile(r"^## Trainers\n.*?(?=^## )", re.MULTILINE | re.DOTALL)
-ITEM = re.compile(r"^- `\w+`:.*\n( +.*\n)*", re.MULTILINE)
+ITEM = re.compile(r"^- `\w+`:.*\n(?: +.*\n)*", re.MULTILINE)
+ITEMS = re.compile(f"(?:{ITEM.pattern})+", re.MULTILINE)
 ELSEWHERE = {"Session": "[Options](options.md#session) explains the arguments.\n"}
 """What stands in place of the arguments that ``tables.py`` writes into another page."""
 
@@ -36,13 +37,14 @@ def without_repeats(page: str) -> str:
     """Leave out the arguments of a trainer's callback that an earlier one explains alike."""
     seen = set()
 
-    def once(item: re.Match) -> str:
-        words = tuple(item[0].split())
-        is_new = words not in seen
-        seen.add(words)
-        return item[0] if is_new else ""
+    def once(listed: re.Match) -> str:
+        items = {tuple(item.split()): item for item in ITEM.findall(listed[0])}
+        new = [item for words, item in items.items() if words not in seen]
+        seen.update(items)
+        rest = "- The others are those of transformers' callback.\n" * (len(new) < len(items))
+        return "".join(new) + rest
 
-    return TRAINERS.sub(lambda section: ITEM.sub(once, section[0]), page)
+    return TRAINERS.sub(lambda section: ITEMS.sub(once, section[0]), page)
 
 
 def entry(package: griffe.Module, path: str, *members: str) -> str:

@@ -16,6 +16,8 @@ unit's claims are numbered, and the reader that creates the next one takes the o
 
 If no session opens before a reader closes, the reader deletes its markers. No other node then gets
 its units.
+
+In case of doubt, a unit is trained on twice.
 """
 
 import asyncio

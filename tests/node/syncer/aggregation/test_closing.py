@@ -180,7 +180,7 @@ def test_a_round_closes_when_every_live_learner_has_reported_though_the_quorum_i
 def test_a_quorum_does_without_a_flushed_learner_while_another_ends_its_grant(
     fragments, rounds
 ) -> None:
-    """After that it counts again, since it may have been restarted."""
+    """After that it counts again, since it may have taken over another node's data."""
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=fragments, quorum_size=2))
@@ -194,6 +194,27 @@ def test_a_quorum_does_without_a_flushed_learner_while_another_ends_its_grant(
         assert world.archive.rounds() == rounds
         for node in nodes:
             await node.kill()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_a_quorum_needs_a_flushed_learner_that_has_left_and_is_back() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=8, fragments=1, quorum_size=2, flush_on_close=True))
+        a = world.node("a")
+        b = world.node("b")
+        await a.join()
+        await b.join()
+        await asyncio.gather(a.train(8), b.train(4))
+        await asyncio.gather(a.train(56), b.close())
+        restarted = world.node("b")
+        await restarted.join()
+        before = world.archive.rounds()
+        assert 5 <= before < 16
+        await a.train(100)
+        assert world.archive.rounds() == before
+        await a.kill()
+        await restarted.kill()
 
     run_virtual(main, limit_seconds=5000)
 

@@ -17,8 +17,8 @@ from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.utils.daemon_calls import all_ended
 
 FLUSHED_ROUNDS = 16
-"""For at least this many rounds after a learner's flush, none waits for it. At the end of a job,
-the others need that long for the data that they have claimed."""
+"""For at least this many rounds, none waits for a learner that has flushed and stays. At the end of
+a job, the others need that long for the data that they have claimed."""
 
 
 class QuorumFacts(NamedTuple):
@@ -97,6 +97,7 @@ class SnapshotWaiter:
         self._quorum_size = context.run.algorithm.quorum_size
         self._recent: dict[int, RoundRecord] = {}
         """Records by round. With few fragments, they go back further than the commit log's."""
+        self._have_left = set[str]()
 
     async def collect(self, collector: Collector) -> Waited | None:
         """Collect until the round can close; None if it is already committed or this node stops."""
@@ -197,12 +198,15 @@ class SnapshotWaiter:
         """Return the live learners, but for those whose last steps this fragment already has."""
         oldest = collector.round - FLUSHED_ROUNDS
         kept = {number: record for number, record in self._recent.items() if number >= oldest}
-        self._recent = kept | self._poller.commit_log.history
+        history = self._poller.commit_log.history
+        self._recent = kept | history
         flushed = set[str]()
-        for _, record in sorted(self._recent.items()):
+        for number, record in sorted(self._recent.items()):
             if record.fragment == collector.fragment.index:
-                flushed.update(part.learner for part in record.participants if part.final)
+                finals = {part.learner for part in record.participants if part.final}
+                flushed |= finals if number in history else finals - self._have_left
             flushed.difference_update(one.learner for one in record.participants if not one.final)
+        self._have_left |= flushed - self._poller.roster.live
         return set(self._poller.roster.live - flushed)
 
     def _missing(self, collector: Collector) -> set[str]:
