@@ -203,6 +203,24 @@ def test_one_departure_is_not_repeated_for_the_skipped_steps(moves, position):
     assert course.calls(30) == [position]
 
 
+@pytest.mark.parametrize(
+    ("own", "other", "position"),
+    [
+        ({0: 1, 1: 1, 2: 0}, {1: 1, 2: 1, 3: 0}, 30 - 1),
+        ({0: 1, 1: 1, 9: 0}, {1: 1, 2: 1, 8: 0}, 30 - 1),
+        ({0: 1, 1: 1, 2: 0}, {1: 1, 2: 1, 3: 0, 4: 0}, 2),  # the end of a warmup
+    ],
+)
+def test_missed_calls_of_two_nodes_are_no_phase(own, other, position):
+    """The nodes' loss scales grow after equally many steps."""
+    courses = Course(1, lasting=2), Course(1, lasting=2)
+    for course, moves in zip(courses, (own, other), strict=True):
+        for step, move in moves.items():
+            course.note(step, [move], is_whole=True, has_gaps=True)
+    courses[0].fill(courses[1], 30)
+    assert courses[0].calls(30) == [position]
+
+
 def test_a_late_node_with_half_the_batch_size_has_the_turn_at_its_own_step():
     def scaled(steps):
         def habit(optimizer):

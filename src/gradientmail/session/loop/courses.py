@@ -158,7 +158,10 @@ class Course:
             self.offsets[index] += wanted - own
 
     def fill(self, other: Self, units: int) -> None:
-        """Narrow the gaps in the first ``units`` by what another node has seen in them."""
+        """Narrow the gaps in the first ``units`` by what another node has seen in them.
+
+        An exception belongs to the node that has had it, so it begins no phase here.
+        """
         phases = self.phases
         for theirs in other.phases:
             for number in range(len(phases) + 1):
@@ -168,14 +171,18 @@ class Course:
                 stop = min(theirs.stop, after.first if after else units)
                 if first >= stop:
                     continue
-                if before and before.called == theirs.called:
+                if before and self._extends(before, theirs):
                     phases[number - 1] = before._replace(stop=stop)
-                elif after and after.called == theirs.called:
+                elif after and self._extends(after, theirs):
                     phases[number] = after._replace(first=first)
-                elif other.is_lasting(theirs):  # an exception belongs to the node that has had it
+                elif other.is_lasting(theirs):
                     phases.insert(number, Phase(first, stop, theirs.called))
                 break
         self.paces = [own or theirs for own, theirs in zip(self.paces, other.paces, strict=True)]
+
+    def _extends(self, own: Phase, theirs: Phase) -> bool:
+        """Whether two nodes' phases are one. An exception on each node makes no lasting phase."""
+        return own.called == theirs.called and (self.is_lasting(own) or self.is_lasting(theirs))
 
     def stretch(self, factor: float) -> None:
         """Convert the course to a job with this many times as many units."""
