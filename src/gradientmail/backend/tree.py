@@ -1,8 +1,7 @@
 """``Tree``, which holds a JAX model for a session. This module does not import JAX.
 
 A session loads global weights when it joins, in ``step``, in ``close`` and in ``align``. One holder
-serves all four, and notices a loop that discards them, which a ``step`` that returned them could
-not.
+serves all four, and notices if the loop discards them. A loop could silently ignore a return value.
 """
 
 from dataclasses import dataclass

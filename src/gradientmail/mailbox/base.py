@@ -7,7 +7,8 @@ them.
 * If several ``put_if_absent`` calls try to create one key, exactly one returns True.
 * Once a put has returned, every later ``get`` and ``list`` of any node sees it; the same holds
   for a delete. Nothing is atomic across keys.
-* A cancelled put creates the object from the bytes as they were before, or not at all.
+* A cancelled put creates the object from the bytes as they were before the cancellation, or not at
+  all.
 * One instance may be driven from several event loops and threads at once.
 
 A call that the store cannot serve now raises ``MailboxUnavailable``; it may have taken effect.

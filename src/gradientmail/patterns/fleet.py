@@ -1,8 +1,7 @@
 """Tells a shared queue which nodes are alive, and which one trains on the units that it yields.
 
 It reads this from the mailbox, so it also works in a ``DataLoader`` worker, which has no session.
-
-A local socket would have to be opened by every session, on every rank.
+Asking the session instead would need a local socket in every session, on every rank.
 """
 
 from collections.abc import Callable

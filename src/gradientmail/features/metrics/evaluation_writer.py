@@ -1,9 +1,7 @@
 """Writes a node's evaluations to the mailbox, separately from its snapshots.
 
 Snapshots cannot carry them reliably: one may miss its round, as the snapshot after a long
-evaluation often does.
-
-Nor could the rounds' records, since the last evaluation comes after the node has left.
+evaluation often does, and the last evaluation comes after the node has left.
 """
 
 from collections import deque

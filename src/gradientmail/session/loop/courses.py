@@ -181,7 +181,7 @@ class Course:
         self.paces = [own or theirs for own, theirs in zip(self.paces, other.paces, strict=True)]
 
     def _extends(self, own: Phase, theirs: Phase) -> bool:
-        """Whether two nodes' phases are one. An exception on each node makes no lasting phase."""
+        """Whether to join two nodes' phases. One missed call on each node is not a new phase."""
         return own.called == theirs.called and (self.is_lasting(own) or self.is_lasting(theirs))
 
     def stretch(self, factor: float) -> None:

@@ -17,8 +17,8 @@ from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.utils.daemon_calls import all_ended
 
 FLUSHED_ROUNDS = 16
-"""For at least this many rounds, none waits for a learner that has flushed and stays. At the end of
-a job, the others need that long for the data that they have claimed."""
+"""After a live learner has flushed, at least this many rounds do not wait for it. At the end of a
+job, the other learners need that long to train on the data that they have claimed."""
 
 
 class QuorumFacts(NamedTuple):
@@ -98,6 +98,7 @@ class SnapshotWaiter:
         self._recent: dict[int, RoundRecord] = {}
         """Records by round. With few fragments, they go back further than the commit log's."""
         self._have_left = set[str]()
+        """The learners that have left after a flush. If one is live again, it was restarted."""
 
     async def collect(self, collector: Collector) -> Waited | None:
         """Collect until the round can close; None if it is already committed or this node stops."""
