@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 from tests.ordering import ordered
 from tests.sizes import select
 
-from gradientmail.backend.compiler import COMPILER
+from gradientmail.arithmetic.numpy.compiler import COMPILER
 
 pytest.register_assert_rewrite("tests.session.job.contract")
 

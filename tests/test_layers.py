@@ -15,7 +15,7 @@ PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 DEPENDENCIES = {"lazy_loader", "ml_dtypes", "numpy", "zstandard"}
 # Optional packages, and the only places that may name them.
 THIRD_PARTY = {
-    "torch": {"backend/torch/chunks.py"},
+    "torch": {"backend/torch/framework.py"},
     "jax": {"backend/jax.py"},
     "keras": {
         "backend/keras.py",
@@ -26,7 +26,7 @@ THIRD_PARTY = {
         "integrations/keras_epochs.py",
     },
     "mlx": {"backend/mlx.py"},
-    "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
+    "numba": {"arithmetic/numpy/compiler.py", "arithmetic/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},
     "botocore": {"mailbox/s3/client.py"},
     "obstore": {"mailbox/cloud/bucket.py"},
@@ -113,8 +113,8 @@ def test_other_packages_are_imported_only_in_their_places() -> None:
 @pytest.mark.parametrize(
     ("here", "code", "fault"),
     [
-        ("algorithm/merge.py", "def f():\n    import torch", "only backend/torch/chunks.py"),
-        ("backend/__init__.py", "import_module('torch')", "only backend/torch/chunks.py"),
+        ("algorithm/merge.py", "def f():\n    import torch", "only backend/torch/framework.py"),
+        ("backend/__init__.py", "import_module('torch')", "only backend/torch/framework.py"),
         ("run.py", "import requests", "not a dependency"),
         ("run.py", "from os import environ", "environment"),
         ("core/learner/learner.py", "import asyncio", "no event loop"),

@@ -2,8 +2,7 @@
 
     uv run benchmarks/costs/arithmetic.py [--backend torch] [--threads 2] [--no-kernels] [--json]
 
-Tensors have 8 M float32 elements, and quantized ones have 4 bits. ``sum_decoded`` computes the two
-sums of a merge over eight deltas.
+Tensors have 8 M float32 elements, and quantized ones have 4 bits. A merge sums eight deltas.
 """
 
 import argparse
@@ -14,9 +13,15 @@ import numpy as np
 from measure import show, wall_seconds
 
 from gradientmail import backend as backends
-from gradientmail.backend import compiler
+from gradientmail.arithmetic import operations
+from gradientmail.arithmetic.numpy import compiler
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
+from gradientmail.core.algorithm.tensor_deltas import Delta, TensorDeltas
 from gradientmail.features.merging.spectral import flatten
+from gradientmail.utils.buffers import HOST
 from gradientmail.utils.pool import Pool
+from gradientmail.utils.schema import TensorSpec
 
 SHAPE = (2048, 4096)
 COUNT = 2**23
@@ -26,7 +31,7 @@ def main() -> None:
     """Run and print."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--backend", choices=("numpy", "torch"), default="numpy")
+    parser.add_argument("--backend", choices=("numpy", "torch", "mlx"), default="numpy")
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--no-kernels", action="store_true", help="as without numba")
     args = parser.parse_args()
@@ -34,34 +39,25 @@ def main() -> None:
         compiler.ENOUGH = sys.maxsize
     else:
         compiler.COMPILER.load()
-    backend = getattr(backends, f"{args.backend.title()}Backend")()
-    drawn = np.random.default_rng(0).standard_normal((7, COUNT), np.float32) / COUNT
-    x, y, m, out, _, other, scratch = (
-        backend.array(values.data.cast("B"), "F32", SHAPE) for values in drawn
-    )
-    data = backend.array(memoryview(bytearray(COUNT // 2)), "F4", (COUNT,))
-    scale = backend.array(memoryview(bytearray(COUNT // 32)), "F8_E8M0", (COUNT // 32,))
-    step = {"beta": 0.5, "lr": 0.7, "new_momentum": m, "new_master": y}
-    sums = (([0.1] * 8, out), ([0.2] * 8, other))
+    device = getattr(backends, f"{args.backend.title()}Backend")().device
+    drawn = np.random.default_rng(0).standard_normal((5, COUNT), np.float32) / COUNT
+    x, y, momentum, out, merged = (Stored("F32", COUNT, values.data.cast("B")) for values in drawn)
+    coded = Stored("F4", COUNT, HOST.take(COUNT // 2), HOST.take(COUNT // 32))
+    operations.subtract(device, x, y, coded)
+    spec = TensorSpec("x", "F32", SHAPE)
+    deltas = TensorDeltas(spec, [Delta({"x": coded}, {"x": 1.0}, 1.0)] * 8, device, HOST.take)
+    state = FragmentState({"x": y}, {"momentum.x": momentum})
+    change = Transition(state, {"x": ((0.5, x),)}, state, {}, final=False)
     works = {
-        "encode_difference": lambda: backend.encode_difference(
-            x, y, "F4", data, scale, lambda: out
-        ),
-        "decoded_squares": lambda: backend.decoded_squares(data, "F4", scale, lambda: out),
-        "decode": lambda: backend.decode(data, "F4", scale, out),
-        "sum_decoded": lambda: backend.sum_decoded(
-            [(data, scale)] * 8, "F4", sums, lambda: scratch
-        ),
-        "add_decoded": lambda: backend.add_decoded(x, data, "F4", scale, out, lambda: out),
-        "is_finite": lambda: backend.is_finite(x),
-        "sum_of_squares": lambda: backend.sum_of_squares(x),
-        "dot": lambda: backend.dot(x, y),
-        "add": lambda: backend.add(x, y, out),
-        "subtract_squares": lambda: backend.subtract_squares(x, y, out),
-        "accumulate": lambda: backend.accumulate(out, x, keep=1.0, scale=0.5),
-        "combine": lambda: backend.combine(((0.5, x), (0.5, y)), out),
-        "nesterov": lambda: backend.nesterov(((0.5, x),), m, y, **step),
-        "flatten": lambda: flatten(drawn[4].data.cast("B"), SHAPE, 4),
+        "quantized delta": lambda: operations.subtract(device, x, y, coded),
+        "its squares": lambda: operations.sum_of_squares(device, coded),
+        "merge": lambda: deltas.sum(deltas.shares),
+        "add an update": lambda: operations.add(device, x, coded, out),
+        "plain delta": lambda: operations.subtract(device, x, y, out),
+        "sum of squares": lambda: operations.sum_of_squares(device, x),
+        "dot": lambda: operations.dot(device, x, y),
+        "outer step": lambda: OuterStep(0.7, 0.5, None)(device, spec, change),
+        "flatten": lambda: flatten(device, merged, SHAPE, 4),
     }
     pool = Pool(args.threads, "arithmetic")
     seconds = wall_seconds(*(partial(pool.run, work) for work in works.values()))

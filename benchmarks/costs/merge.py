@@ -11,6 +11,7 @@ commit. The fused kernels are loaded beforehand, as they would be after a run's 
 import argparse
 import asyncio
 import statistics
+import sys
 import time
 from functools import partial
 from itertools import pairwise, product
@@ -20,12 +21,11 @@ from measure import show
 
 import gradientmail as gm
 from gradientmail import backend as backends
-from gradientmail.backend.compiler import COMPILER
+from gradientmail.arithmetic.numpy import compiler
 from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Beat
 from gradientmail.core.exchange.sealing import PayloadBuffer
-from gradientmail.core.run import arrays_over
 from gradientmail.core.running_node import Executors
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.records import Exchange, SnapshotRecord
@@ -64,9 +64,9 @@ async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
     for number, learner in product(range(ROUNDS), (f"n{index}" for index in range(deltas))):
         form = run.fragments[number % FRAGMENTS].delta
         buffer = form.blank(HOST.take)
-        for name, array in arrays_over(backends.NumpyBackend(), buffer, form).items():
+        for name, slot in form.slots.items():
             low, high = (115, 118) if name.endswith(".scale") else (0, 256)
-            array[:] = random.integers(low, high, array.size, np.uint8)
+            buffer[slot.start : slot.stop] = random.integers(low, high, slot.nbytes, np.uint8).data
         key_of = partial(layout.snapshot_blob_key, number, learner)
         stored = await payloads.store(await payloads.seal(PayloadBuffer(buffer, form), key_of))
         counts = 10 * (number + 1), 10, 80, number // FRAGMENTS, number - 1, 0.1
@@ -87,10 +87,9 @@ async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> 
                 done.set()
 
     executors = Executors(offload=thread.offload, hashing=thread.hash, has_disk=False)
-    settings = Settings(node_ids.merger_id(), poll_interval=0.005)
-    merger = DedicatedAggregator(
-        mailbox, settings, getattr(backends, BACKENDS[backend])(), executors, listen
-    )
+    chosen = getattr(backends, BACKENDS[backend])()
+    settings = Settings(node_ids.merger_id(), poll_interval=0.005, backend=chosen)
+    merger = DedicatedAggregator(mailbox, settings, chosen, executors, listen)
     running = asyncio.ensure_future(merger.run())
     await asyncio.wait([running, asyncio.ensure_future(done.wait())], return_when="FIRST_COMPLETED")
     if not running.cancel():
@@ -128,8 +127,12 @@ def main() -> None:
         "--width", type=int, default=1024, help="a fragment has 12 width^2 elements"
     )
     parser.add_argument("--backend", choices=BACKENDS, default="numpy")
+    parser.add_argument("--no-kernels", action="store_true", help="as without numba")
     args = parser.parse_args()
-    COMPILER.load()
+    if args.no_kernels:
+        compiler.ENOUGH = sys.maxsize
+    else:
+        compiler.COMPILER.load()
     rows = [one_case(args, *case) for case in product(args.deltas, args.threads)]
     show("merge", rows, as_json=args.json)
 

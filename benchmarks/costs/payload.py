@@ -1,6 +1,6 @@
 """Times sealing and opening payloads, the codecs and the folder mailbox, each against a baseline.
 
-``uv run benchmarks/costs/payload.py [--json] [--mb 64] [--backend torch]``
+``uv run benchmarks/costs/payload.py [--json] [--mb 64] [--backend numpy]``
 """
 
 import argparse
@@ -15,6 +15,8 @@ import zstandard
 from measure import Floor, median_seconds, show, wall_seconds
 
 import gradientmail as gm
+from gradientmail.arithmetic.operations import convert
+from gradientmail.arithmetic.stored import Stored, blank
 from gradientmail.backend import Backend, MlxBackend, NumpyBackend, TorchBackend
 from gradientmail.core.exchange import compression
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
@@ -36,7 +38,7 @@ def main() -> None:
     )
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--mb", type=int, default=64)
-    parser.add_argument("--backend", choices=BACKENDS, default="torch", help="of the codecs")
+    parser.add_argument("--backend", choices=BACKENDS, default="numpy", help="of the codecs")
     args = parser.parse_args()
     torch.set_num_threads(1)
     nbytes = args.mb * 10**6
@@ -48,7 +50,6 @@ def main() -> None:
     slot = layout.slots["w"]
     memory = buffer[slot.start : slot.stop]
     np.frombuffer(memory, np.float32)[:] = np.random.default_rng(0).standard_normal(nbytes // 4)
-    array = backend.array(memory, "F32", (nbytes // 4,))
     rows: list[dict[str, object]] = []
 
     def row(case: str, seconds: float, bare: float, limit: str) -> None:
@@ -97,15 +98,14 @@ def main() -> None:
         got, bare = wall_seconds(lambda: run.run(mailbox.get("kept")), read)
         row("folder get, wall", got, bare, "read it, wall")
         run.close()
+    tensor = Stored("F32", nbytes // 4, memory)
     for dtype, packed, scales in (("F8_E4M3", nbytes // 4, 4), ("F4", nbytes // 8, nbytes // 128)):
-        shape = (nbytes // 4,)
-        data = backend.array(pool.take(packed), dtype, shape)
-        kind, count = ("F32", ()) if dtype == "F8_E4M3" else ("F8_E8M0", (scales,))
-        scale = backend.array(pool.take(scales), kind, count)
-        encode = median_seconds(lambda d=data, s=scale, t=dtype: backend.encode(array, t, d, s))
+        coded = Stored(dtype, tensor.size, pool.take(packed), pool.take(scales))
+        encode = median_seconds(partial(convert, backend.device, tensor, coded))
         row(f"encode {dtype}", encode, floor.copy, "copy of the fp32 tensor")
-        out = backend.array(pool.take(nbytes), "F32", shape)
-        decode = median_seconds(lambda d=data, s=scale, t=dtype, o=out: backend.decode(d, t, s, o))
+        decode = median_seconds(
+            partial(convert, backend.device, coded, blank(tensor.size, pool.take))
+        )
         row(f"decode {dtype}", decode, floor.copy, "copy of the fp32 tensor")
     plain = buffer[slot.start : slot.stop]
     shuffled = pool.take(slot.nbytes)

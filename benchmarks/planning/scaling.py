@@ -2,46 +2,32 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.numpy.host import Host
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.features.merging import rules
 from gradientmail.features.merging.spectral import flatten
 
-ARITHMETIC = {
-    "is_finite": 0.4,
-    "sum_of_squares": 0.55,
-    "dot": 0.7,
-    "add": 0.8,
-    "subtract": 0.8,
-    "subtract_squares": 1.35,
-    "accumulate": 0.9,
-    "encode": 6.0,
-    "decode": 0.75,
-    "decoded_squares": 2 * 0.4,  # its array has a byte for two elements
-    "combine": 1.4,
-    "nesterov": 1.0,
-    "encode_difference": 1.6,
-    "add_decoded": 0.9,
-}
-"""Nanoseconds an element on one thread: those of ``costs/arithmetic.py`` on a 2.0 GHz Xeon, divided
-by 2.3. By that factor, the same operations of version 0.3.0 were quicker on an EPYC. Fused kernels
-have NumPy's figure, times their share of its time. Quantized formats are charged as F4."""
-SUMMED = 0.65
-"""Nanoseconds an element for each F4 delta in a merge's sums, measured like ``ARITHMETIC``."""
+ARITHMETIC = {"read": 0.45, "write": 0.15, "decode_f4": 0.45, "encode_f4": 0.65}
+"""Nanoseconds an element on one thread of an EPYC, with fused kernels, for reading and writing a
+plain tensor and for the codecs. They include the formulas in between, and are fitted to the
+operations of ``costs/arithmetic.py``."""
 SPREAD = 3.6
 """A node has 8 cores, and so 4 threads, which are taken to compute this many times as quickly as
 one. Only two threads were measured: 1.9 to 2.1 times."""
 COPIES = {"capture": 0.7, "apply": 0.7, "carry_over": 1.3}
 """Nanoseconds an element for what ``step`` does on an EPYC, with the model on the host."""
-SPECTRAL = 8.2
-"""Nanoseconds an element for flattening a spectrum, measured like ``ARITHMETIC``."""
+SPECTRAL = 7.15
+"""Nanoseconds an element for flattening a spectrum, besides its reads and writes."""
 HASH = 0.7
 """Nanoseconds a byte for hashing a payload."""
 _job_nanoseconds: list[float] = []
@@ -53,13 +39,13 @@ def ignore(_: object) -> None:
 
 
 def timed_spectra() -> AbstractContextManager[object]:
-    """Until the exit, flattening a spectrum takes time too. It is no method of a backend."""
+    """Until the exit, flattening a spectrum takes time too."""
     return patch.object(rules, "flatten", _flatten)
 
 
-def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:
+def _flatten(device: Device, tensor: Stored, shape: tuple[int, ...], bound: float) -> None:
     _job_nanoseconds.append(math.prod(shape) * SPECTRAL)
-    flatten(buffer, shape, bound)
+    flatten(device, tensor, shape, bound)
 
 
 def _elements(value: object) -> int:
@@ -68,8 +54,32 @@ def _elements(value: object) -> int:
     return value.size if isinstance(value, np.ndarray) else 0
 
 
+class _MeteredHost(Host):
+    """Adds the time that a large model's elements would take to ``_job_nanoseconds``."""
+
+    def put(self, buffer: memoryview, dtype: str) -> np.ndarray:
+        array = super().put(buffer, dtype)
+        _job_nanoseconds.append(ARITHMETIC["read"] * array.size * (array.itemsize > 1))
+        return array
+
+    def get(self, copies: Sequence[tuple[np.ndarray, memoryview]]) -> None:
+        plain = sum(array.size for array, _ in copies if array.itemsize > 1)
+        _job_nanoseconds.append(ARITHMETIC["write"] * plain)
+        super().get(copies)
+
+    def encode_f4(self, values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        _job_nanoseconds.append(ARITHMETIC["encode_f4"] * values.size)
+        return super().encode_f4(values)
+
+    def decode_f4(self, data: np.ndarray, scales: np.ndarray) -> np.ndarray:
+        _job_nanoseconds.append(ARITHMETIC["decode_f4"] * 2 * data.size)
+        return super().decode_f4(data, scales)
+
+
 class SlowHost(NumpyBackend):
     """A backend whose work takes virtual time, on the threads for tensors and two for hashes."""
+
+    device = _MeteredHost()
 
     def __init__(
         self, scale: float, in_step: Callable[[float], object] = ignore, slowdown: float = 1.0
@@ -80,7 +90,6 @@ class SlowHost(NumpyBackend):
         self._in_step = in_step
         self._tensor_threads = asyncio.Lock()
         self._hash_threads = asyncio.Semaphore(2)
-        self._meter(self, ARITHMETIC, _job_nanoseconds.append)
 
     def _meter(self, owner: object, costs: dict[str, float], charge: Callable[..., Any]) -> None:
         def metered(method: Callable[..., Any], cost: float) -> Callable[..., Any]:
@@ -92,14 +101,6 @@ class SlowHost(NumpyBackend):
 
         for name, cost in costs.items():
             setattr(owner, name, metered(getattr(owner, name), cost))
-
-    def sum_decoded(self, terms: Any, dtype: str, sums: Any, blank: Any) -> None:
-        """Charge F4's kernel instead of the separate calls that NumPy makes here."""
-        earlier = len(_job_nanoseconds)
-        super().sum_decoded(terms, dtype, sums, blank)
-        if dtype == "F4":
-            _, out = sums[0]
-            _job_nanoseconds[earlier:] = [len(terms) * out.size * SUMMED]
 
     def bind(self, model: object) -> Any:
         """Return the model's parameters, whose copies add to the time of a step."""

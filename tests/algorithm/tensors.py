@@ -10,8 +10,10 @@ from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
-from gradientmail.backend.base import Array, Backend
-from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.arithmetic.operations import Combination, combined, fill, squares_of_each
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.precision import stored_tensors
 from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.utils.schema import BITS, TensorSpec
 
@@ -26,24 +28,41 @@ def blank(backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, Placed]:
     return {spec.name: blank_array(backend, spec.dtype, spec.shape) for spec in specs}
 
 
-def arrays(placed: Mapping[str, Placed]) -> dict[str, Array]:
-    """The backend's arrays of these placed tensors."""
-    return {name: placement.array for name, placement in placed.items()}
+def arrays(placed: Mapping[str, Placed]) -> dict[str, Stored]:
+    """These placed tensors, which are not quantized, as the arithmetic takes them."""
+    return {name: placement.stored for name, placement in placed.items()}
 
 
-def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
-    return Encoded(lambda name: payload[name].memory, dtype)
+def encoded(
+    payload: Mapping[str, Placed], specs: Iterable[TensorSpec], dtype: str | None
+) -> dict[str, Stored]:
+    """The tensors of a payload of precision ``dtype``; none if it is empty."""
+    return stored_tensors(lambda name: payload[name].memory, specs if payload else (), dtype)
 
 
-def merge_of(backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=()):
+def value_of(backend: Backend, terms: Combination, shape: tuple[int, ...]) -> Placed:
+    """The F32 value of a combination."""
+    out = blank_array(backend, "F32", shape)
+    fill(backend.device, out.stored, lambda chunk: combined(chunk, terms))
+    return out
+
+
+def step_all(step, backend: Backend, specs, change) -> tuple[str, ...]:
+    """Take an outer step on each tensor, and return the names of those that it has clamped."""
+    return tuple(spec.name for spec in specs if not step(backend.device, spec, change))
+
+
+def merge_of(
+    backend, method, specs, deltas: Iterable[tuple[dict[str, Stored], float]], averaged=()
+):
     """The merged tensors by name, and the cosine."""
+    device = backend.device
     measured = [
-        ScaledDelta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas
+        ScaledDelta(delta, squares_of_each(device, delta, specs), weight)
+        for delta, weight in deltas
     ]
-    zeros = {
-        x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
-    }
-    merge = ScaledMerge(method, measured, backend, take, averaged, zeros)
+    zeros = {x.name: Stored("F32", x.count, memoryview(bytearray(4 * x.count))) for x in specs}
+    merge = ScaledMerge(method, measured, device, take, averaged, zeros)
     tensors = {}
     products = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
     return tensors, merge.cosine(products)

@@ -10,13 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.algorithm.tensors import arrays as arrays_of
 from tests.algorithm.tensors import blank as blank_payload
-from tests.algorithm.tensors import encoded, merge_of, take
-from tests.backend.arrays import assert_near, blank, put
+from tests.algorithm.tensors import encoded, merge_of, value_of
+from tests.backend.arrays import assert_near, put
 
-from gradientmail.backend.base import Backend, Combination
+from gradientmail.arithmetic.operations import Combination, convert
+from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.merge import contribution_weight
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
-from gradientmail.core.algorithm.precision import delta_specs, encode_tensors
+from gradientmail.core.algorithm.precision import delta_specs
 from gradientmail.core.algorithm.tensor_deltas import NOISE
 from gradientmail.utils.pool import PIECE
 from gradientmail.utils.schema import TensorSpec
@@ -39,9 +40,7 @@ def specs_of(arrays: Arrays) -> list[TensorSpec]:
 
 def combined(backend: Backend, delta: Combination, shape: tuple[int, ...]) -> torch.Tensor:
     """The value of a combination."""
-    out = blank(backend, "F32", shape)
-    backend.combine(delta, out.array)
-    return out.tensor()
+    return value_of(backend, delta, shape).tensor()
 
 
 def merged(backend, merge, contributions, weights, averaged=()) -> tuple[float | None, Arrays]:
@@ -51,7 +50,7 @@ def merged(backend, merge, contributions, weights, averaged=()) -> tuple[float |
         {name: put(backend, x) for name, x in contribution.items()}
         for contribution in contributions
     ]
-    deltas = zip(map(encoded, placed), weights, strict=True)
+    deltas = zip(map(arrays_of, placed), weights, strict=True)
     tensors, cosine = merge_of(backend, merge, specs, deltas, averaged)
     for before, after in zip(contributions, placed, strict=True):
         assert all(torch.equal(x, after[name].tensor()) for name, x in before.items())
@@ -390,9 +389,9 @@ def test_large_tensors_are_merged_by_pieces_as_the_formulas_say(backend, dtype) 
     for weight in (1.0, 2.0, 4.0):
         payload = blank_payload(backend, delta_specs(specs, dtype))
         x = put(backend, torch.randn(specs[0].shape, generator=draw) * weight + 1)
-        encode_tensors(backend, {"w": x.array}, specs, dtype, arrays_of(payload))
-        deltas.append((encoded(payload, dtype), weight))
-        whole = deltas[-1][0].whole(backend, specs[0], take)
+        convert(backend.device, x.stored, encoded(payload, specs, dtype)["w"])
+        deltas.append((encoded(payload, specs, dtype), weight))
+        whole = deltas[-1][0]["w"]
         decoded.append(combined(backend, [(1.0, whole)], specs[0].shape))
     tensors, cosine = merge_of(backend, Rda(), specs, deltas)
     expected = expected_delta(Rda(), "w", decoded, [1.0, 2.0, 4.0])

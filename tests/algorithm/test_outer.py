@@ -6,10 +6,11 @@ from dataclasses import dataclass
 
 import pytest
 import torch
-from tests.algorithm.tensors import arrays, blank, take
+from tests.algorithm.tensors import arrays, blank, encoded, step_all
 from tests.backend.arrays import Placed, assert_near, put
 
-from gradientmail.backend.base import Backend, Combination
+from gradientmail.arithmetic.operations import Combination
+from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
 from gradientmail.core.algorithm.precision import LARGEST, outer_specs, update_specs
 from gradientmail.features.options.diloco import DiLoCo
@@ -57,7 +58,7 @@ class State:
 
 def terms(backend: Backend, scale: float, tensors: Mapping[str, torch.Tensor]) -> Deltas:
     """A delta of one term."""
-    return {name: ((scale, put(backend, x).array),) for name, x in tensors.items()}
+    return {name: ((scale, put(backend, x).stored),) for name, x in tensors.items()}
 
 
 def step(
@@ -72,8 +73,10 @@ def step(
     outer = blank(backend, outer_specs(specs, commit_dtype=commit_dtype))
     new = State(blank(backend, specs), outer)
     update = blank(backend, update_specs(specs, commit_dtype))
-    change = Transition(old.given(), deltas, new.given(), arrays(update), final)
-    OuterStep(LR, BETA, commit_dtype)(backend, specs, change, take)
+    change = Transition(
+        old.given(), deltas, new.given(), encoded(update, specs, commit_dtype), final
+    )
+    step_all(OuterStep(LR, BETA, commit_dtype), backend, specs, change)
     return new, update
 
 
@@ -102,10 +105,10 @@ def test_an_overflow_in_one_piece_of_a_large_tensor_is_clamped_and_reported(
         State({"w": put(backend, start)}, {}).given(),
         terms(backend, 1.0, {"w": push}),
         new.given(),
-        arrays(blank(backend, update_specs(specs, commit_dtype))),
+        encoded(blank(backend, update_specs(specs, commit_dtype)), specs, commit_dtype),
         final=False,
     )
-    assert trained(algorithm, 60)(backend, specs, change, take) == ("w",)
+    assert step_all(trained(algorithm, 60), backend, specs, change) == ("w",)
     assert torch.equal(new.master("w").tensor(), start)
     assert torch.equal(new.theta["w"].tensor(), start)
 
@@ -124,7 +127,7 @@ def test_momentum_and_master_follow_the_formula(
         x = draw(10 + turn)
         y = draw(20 + turn)
         deltas: Deltas = {
-            n: ((0.5, put(backend, x[n]).array), (0.25, put(backend, y[n]).array)) for n in SHAPES
+            n: ((0.5, put(backend, x[n]).stored), (0.25, put(backend, y[n]).stored)) for n in SHAPES
         }
         last = final and turn == 3
         state, _ = step(backend, specs, state, deltas, commit_dtype, final=last)
@@ -177,7 +180,7 @@ def test_the_old_theta_and_the_update_rebuild_the_new_theta_exactly(
         rebuilt = blank(backend, specs)
         old = arrays(state.theta)
         out = arrays(rebuilt)
-        apply_update(backend, specs, old, arrays(update), commit_dtype, out, take)
+        apply_update(backend.device, specs, old, encoded(update, specs, commit_dtype), out)
         assert all(rebuilt[name].bytes() == theta.bytes() for name, theta in new.theta.items())
         state = new
 
@@ -273,7 +276,7 @@ def held(
     outer = blank(backend, outer_specs(specs, commit_dtype=None))
     new = State(blank(backend, specs), outer)
     change = Transition(old.given(), deltas, new.given(), {}, final=False)
-    names = OuterStep(LR, momentum, None)(backend, specs, change, take)
+    names = step_all(OuterStep(LR, momentum, None), backend, specs, change)
     return new, names
 
 
@@ -310,8 +313,10 @@ def test_an_update_too_large_for_its_format_arrives_in_parts(
         new = State(blank(backend, specs), outer)
         update = blank(backend, update_specs(specs, commit_dtype))
         deltas = terms(backend, 1.0, {"w": -goal}) if turn == 0 else {"w": ()}
-        change = Transition(state.given(), deltas, new.given(), arrays(update), final=False)
-        OuterStep(1.0, 0.0, commit_dtype)(backend, specs, change, take)
+        change = Transition(
+            state.given(), deltas, new.given(), encoded(update, specs, commit_dtype), final=False
+        )
+        step_all(OuterStep(1.0, 0.0, commit_dtype), backend, specs, change)
         for placed in (*new.theta.values(), *new.outer.values()):
             assert placed.tensor().isfinite().all()
         state = new

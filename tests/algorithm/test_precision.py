@@ -4,14 +4,13 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.algorithm.tensors import arrays, blank, encoded, take
+from tests.algorithm.tensors import blank, encoded, value_of
 from tests.backend.arrays import put
 
+from gradientmail.arithmetic.operations import convert, subtract
 from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.precision import (
     delta_specs,
-    encode_difference,
-    encode_tensors,
     outer_specs,
     update_specs,
 )
@@ -97,11 +96,9 @@ def test_values_survive_encoding_and_decoding(
 
     def there_and_back(x: torch.Tensor) -> torch.Tensor:
         payload = blank(backend, delta_specs([spec], dtype))
-        encode_tensors(backend, {"x": put(backend, x).array}, [spec], dtype, arrays(payload))
-        found = encoded(payload, dtype).whole(backend, spec, take)
-        out = blank(backend, [TensorSpec("x", "F32", spec.shape)])["x"]
-        backend.combine([(1.0, found)], out.array)
-        return out.tensor()
+        stored = encoded(payload, [spec], dtype)["x"]
+        convert(backend.device, put(backend, x).stored, stored)
+        return value_of(backend, [(1.0, stored)], spec.shape).tensor()
 
     found = there_and_back(x)
     assert found.shape == x.shape
@@ -127,19 +124,11 @@ def test_encoding_a_difference_equals_subtracting_and_then_encoding(
     }
     payload, expected = (blank(backend, delta_specs(SPECS, dtype)) for _ in range(2))
     x, y, exact = (
-        {name: put(backend, tensor).array for name, tensor in tensors.items()}
+        {name: put(backend, tensor).stored for name, tensor in tensors.items()}
         for tensors in (left, right, {n: x - right[n].float() for n, x in left.items()})
     )
-    encode_difference(backend, x, y, SPECS, dtype, arrays(payload), take)
-    encode_tensors(backend, exact, SPECS, dtype, arrays(expected))
+    for name, out in encoded(payload, SPECS, dtype).items():
+        subtract(backend.device, x[name], y[name], out)
+    for name, out in encoded(expected, SPECS, dtype).items():
+        convert(backend.device, exact[name], out)
     assert all(payload[name].bytes() == array.bytes() for name, array in expected.items())
-
-
-def test_a_difference_may_overwrite_the_subtracted_tensor(backend: Backend) -> None:
-    spec = TensorSpec("x", "BF16", (100,))
-    anchor = torch.randn(100).bfloat16()
-    theta = torch.randn(100).bfloat16()
-    x = put(backend, anchor).array
-    y = put(backend, theta)
-    encode_difference(backend, {"x": x}, {"x": y.array}, [spec], None, {"x": y.array}, take)
-    assert torch.equal(y.tensor(), anchor - theta)

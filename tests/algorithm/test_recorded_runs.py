@@ -7,17 +7,24 @@ from collections.abc import Mapping
 import pytest
 import torch
 from safetensors.torch import save
-from tests.algorithm.tensors import RecordedRun, arrays, blank, encoded, merge_of, take
-from tests.backend.arrays import BACKENDS, Placed, assert_near
+from tests.algorithm.tensors import (
+    RecordedRun,
+    arrays,
+    blank,
+    encoded,
+    merge_of,
+    step_all,
+    value_of,
+)
+from tests.backend.arrays import Placed, assert_near
 
-from gradientmail.backend import MlxBackend
+from gradientmail.arithmetic.operations import subtract
 from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.merge import contribution_weight
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
 from gradientmail.core.algorithm.partition import partition
 from gradientmail.core.algorithm.precision import (
     delta_specs,
-    encode_difference,
     outer_specs,
     update_specs,
 )
@@ -30,12 +37,6 @@ every_run = pytest.mark.parametrize("name", RUNS)
 every_round = pytest.mark.parametrize(
     ("name", "round_"), [(name, r) for name, run in RUNS.items() for r in range(len(run.rounds))]
 )
-
-
-@pytest.fixture(scope="module", params=[*BACKENDS, MlxBackend()], ids=lambda param: param.name)
-def backend(request: pytest.FixtureRequest) -> Backend:
-    """Also MLX's, whose arithmetic is NumPy's."""
-    return request.param
 
 
 def algorithm_of(name: str) -> DiLoCo:
@@ -58,7 +59,7 @@ def commit(
     specs = run.plan[round_ % len(run.plan)]
     deltas = (
         (
-            encoded(payload, algorithm.delta_dtype),
+            encoded(payload, specs, algorithm.delta_dtype),
             contribution_weight(participant["tokens"], participant["steps"]),
         )
         for payload, participant in run.deltas(backend, round_)
@@ -66,16 +67,17 @@ def commit(
     merged, cosine = merge_of(backend, algorithm.merge, specs, deltas)
     theta = blank(backend, specs)
     outer = blank(backend, outer_specs(specs, commit_dtype=algorithm.commit_dtype))
+    update = blank(backend, update_specs(specs, algorithm.commit_dtype))
     old_theta, old_outer = run.before(backend, round_)
     change = Transition(
         FragmentState(arrays(old_theta), arrays(old_outer)),
         merged,
         FragmentState(arrays(theta), arrays(outer)),
-        arrays(blank(backend, update_specs(specs, algorithm.commit_dtype))),
+        encoded(update, specs, algorithm.commit_dtype),
         final=False,
     )
     step = OuterStep(algorithm.outer_lr, algorithm.outer_momentum, algorithm.commit_dtype)
-    step(backend, specs, change, take)
+    step_all(step, backend, specs, change)
     return theta, outer, cosine
 
 
@@ -149,11 +151,8 @@ def test_cosine_is_the_recorded_one(backend: Backend, name: str, round_: int) ->
     specs = run.plan[round_ % len(run.plan)]
     whole: list[torch.Tensor] = []
     for payload, _ in run.deltas(backend, round_):
-        tensors = encoded(payload, algorithm.delta_dtype)
-        deltas = {spec.name: tensors.whole(backend, spec, take) for spec in specs}
-        fp32 = blank(backend, [TensorSpec(spec.name, "F32", spec.shape) for spec in specs])
-        for tensor, out in fp32.items():
-            backend.combine([(1.0, deltas[tensor])], out.array)
+        tensors = encoded(payload, specs, algorithm.delta_dtype)
+        fp32 = {x.name: value_of(backend, [(1.0, tensors[x.name])], x.shape) for x in specs}
         whole.append(torch.cat([x.tensor().double().flatten() for x in fp32.values()]))
     exact = torch.nn.functional.cosine_similarity(*whole, dim=0, eps=0.0)
     assert cosine == pytest.approx(float(exact), abs=1e-7)
@@ -186,9 +185,10 @@ def test_update_is_the_recorded_one_byte_for_byte(backend: Backend, round_: int)
     specs = run.plan[round_ % len(run.plan)]
     outer = run.payload(backend, record["outer"])
     theta, _ = run.before(backend, round_)
-    master = {spec.name: outer[f"master.{spec.name}"].array for spec in specs}
+    master = {spec.name: outer[f"master.{spec.name}"].stored for spec in specs}
     update = blank(backend, update_specs(specs, "F4"))
-    encode_difference(backend, master, arrays(theta), specs, "F4", arrays(update), take)
+    for name, out in encoded(update, specs, "F4").items():
+        subtract(backend.device, master[name], theta[name].stored, out)
     recorded = run.payload(backend, record["update"]["payload"])
     assert recorded.keys() == update.keys()
     for name, placed in recorded.items():
@@ -204,7 +204,9 @@ def test_theta_is_rebuilt_from_the_recorded_update(backend: Backend, round_: int
     update = run.payload(backend, record["update"]["payload"])
     theta, _ = run.before(backend, round_)
     rebuilt = blank(backend, specs)
-    apply_update(backend, specs, arrays(theta), arrays(update), "F4", arrays(rebuilt), take)
+    apply_update(
+        backend.device, specs, arrays(theta), encoded(update, specs, "F4"), arrays(rebuilt)
+    )
     for name, placed in run.payload(backend, record["theta"]).items():
         same = rebuilt[name].bytes() == placed.bytes()
         assert same, name
@@ -222,6 +224,8 @@ def test_every_theta_follows_from_the_first_by_updates_alone(
     for record in run.rounds[fragment :: len(run.plan)]:
         update = run.payload(backend, record["update"]["payload"])
         rebuilt = blank(backend, specs)
-        apply_update(backend, specs, arrays(theta), arrays(update), "F4", arrays(rebuilt), take)
+        apply_update(
+            backend.device, specs, arrays(theta), encoded(update, specs, "F4"), arrays(rebuilt)
+        )
         assert digest(rebuilt) == record["update"]["theta_digest"]
         theta = rebuilt

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from gradientmail import DiLoCo
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.formulas import Move
@@ -128,5 +129,6 @@ def test_the_reference_follows_the_majority(norms, reference):
 def test_sketches_keep_the_cosine(cosine):
     x, noise = np.random.default_rng(0).standard_normal((2, 40_000), np.float32)
     deltas = (x, cosine * x + (1 - cosine**2) ** 0.5 * noise)
-    sketches = [guard.sketch(NumpyBackend(), [(delta, delta.size)], 200) for delta in deltas]
+    tensors = [Stored("F32", delta.size, delta.data.cast("B")) for delta in deltas]
+    sketches = [guard.sketch(NumpyBackend.device, [tensor], 200) for tensor in tensors]
     assert guard.cosine(*sketches) == pytest.approx(cosine, abs=0.2 * (1 - cosine**2))

@@ -2,15 +2,14 @@
 
 import numpy as np
 import pytest
-from tests.algorithm.tensors import merge_of
-from tests.simulator.vector import VectorBackend
+from tests.algorithm.tensors import merge_of, value_of
 
 from gradientmail import DiLoCo, Rda, Spectral
-from gradientmail.backend import NumpyBackend, TorchBackend
-from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.backend import MlxBackend, NumpyBackend, TorchBackend
 from gradientmail.features.merging.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.utils.schema import TensorSpec
-from gradientmail.verification.reading import memory
 
 norm = np.linalg.norm
 
@@ -19,11 +18,9 @@ def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=()):
     backend = backend()
     shape = deltas[0].shape
     buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
-    given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
+    given = [({"w": Stored("F32", deltas[0].size, buffer)}, 1.0) for buffer in buffers]
     tensors, _ = merge_of(backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged)
-    out = memory(4 * deltas[0].size)
-    backend.combine(tensors["w"], backend.array(out, "F32", shape))
-    return np.frombuffer(out, np.float32).reshape(shape)
+    return value_of(backend, tensors["w"], shape).tensor().numpy()
 
 
 def skewed(count, rows=70, columns=90):
@@ -43,7 +40,7 @@ def by_the_formula(block, bound):
 
 
 @pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend, VectorBackend])
+@pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend, MlxBackend])
 def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
     deltas = skewed(count)
     expected = np.vstack([by_the_formula(x, count) for x in np.split(merged(deltas, Rda), [64])])
@@ -52,7 +49,7 @@ def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
 
 
 def test_a_large_matrix_follows_the_formula_in_all_pieces(monkeypatch):
-    monkeypatch.setattr("gradientmail.features.merging.spectral.PIECE", 2**14)
+    monkeypatch.setattr(Device, "chunk_size", 2**14)
     for rows, columns in ((200, 1000), (330, 335)):
         deltas = skewed(2, rows, columns)
         blocks = np.split(merged(deltas, Rda), range(64, rows, 64))
@@ -122,9 +119,9 @@ def test_the_rule_is_stored_as_a_kind_that_older_versions_refuse():
     assert DiLoCo.from_json(row).merge == DiLoCo.auto().merge == Spectral() != DiLoCo().merge
 
 
-@pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend])
+@pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend, MlxBackend])
 def test_an_embeddings_row_gets_the_mean_norm_of_the_nodes_that_moved_it(backend, monkeypatch):
-    monkeypatch.setattr("gradientmail.features.merging.sparse_rows.PIECE", 2**8)
+    monkeypatch.setattr(Device, "chunk_size", 2**8)
     deltas = np.random.default_rng(0).normal(size=(3, 200, 6))
     deltas[0, :100] = deltas[1, 50:100] = deltas[:, 190:] = 0
     deltas[2, 0] = -deltas[1, 0]

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Backend
 from gradientmail.backend.mlx import MlxBackend
 from gradientmail.backend.numpy.backend import NumpyBackend
@@ -34,6 +35,10 @@ class Placed:
     def shape(self) -> tuple[int, ...]:
         return self.spec.shape
 
+    @property
+    def stored(self) -> Stored:
+        return Stored(self.spec.dtype, self.spec.count, self.memory)
+
     def bytes(self) -> bytes:
         return bytes(self.memory)
 
@@ -49,7 +54,7 @@ def blank(backend: Backend, dtype: str, shape: tuple[int, ...]) -> Placed:
     """An array with old content: 0xff is NaN in every float format."""
     spec = TensorSpec("x", dtype, shape)
     memory = memoryview(bytearray(b"\xff" * (spec.count * BITS[dtype] // 8)))
-    return Placed(backend.array(memory, dtype, shape), memory, spec)
+    return Placed(_array(backend, memory, dtype, shape), memory, spec)
 
 
 def put(backend: Backend, values: torch.Tensor) -> Placed:
@@ -71,4 +76,9 @@ def assert_near(found: torch.Tensor, expected: torch.Tensor, *, rtol: float, ato
 def put_bytes(backend: Backend, data: bytes, dtype: str, shape: tuple[int, ...]) -> Placed:
     """An array over these bytes, read-only as a fetched payload is."""
     memory = memoryview(data)
-    return Placed(backend.array(memory, dtype, shape), memory, TensorSpec("x", dtype, shape))
+    return Placed(_array(backend, memory, dtype, shape), memory, TensorSpec("x", dtype, shape))
+
+
+def _array(backend: Backend, memory: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
+    """The backend's view of ``memory``. In F4, each of its bytes holds two elements."""
+    return backend.array(memory, dtype, (memory.nbytes,) if dtype == "F4" else shape)

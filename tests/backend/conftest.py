@@ -1,5 +1,5 @@
-"""The contract suite is shipped in the package; its assertions are to show values here too."""
+"""The assertions of the contract suite are to show values too."""
 
 import pytest
 
-pytest.register_assert_rewrite("gradientmail.testing")
+pytest.register_assert_rewrite("tests.backend.contract")

@@ -13,6 +13,8 @@ from unittest.mock import patch
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from gradientmail.backend.torch import cuda
+
 _plain_to = torch.Tensor.to
 _plain_empty = torch.empty
 
@@ -28,6 +30,8 @@ class Gpu:
         """The bytes that were copied to the device and are still there, and their peak."""
         self.room = self.pinnable = math.inf
         self.pinned = 0
+        self.free = 2**36
+        """What the driver reports as free. Only ``room`` makes an allocation fail."""
         self._cached = Counter()
         self.contexts = set()
         self._current = threading.local()
@@ -83,11 +87,14 @@ class OnGpu(torch.Tensor):
     def record_stream(self, stream):
         assert self.is_cuda
 
-    def to(self, device):
-        return self.cpu() if torch.device(device).type == "cpu" else self
+    def to(self, target, *, non_blocking=False, **_):
+        if isinstance(target, torch.dtype):
+            return self if target == self.dtype else _plain_to(self, target)
+        return self.cpu(non_blocking) if torch.device(target).type == "cpu" else self
 
-    def cpu(self):
-        return _plain_empty(self.shape, dtype=self.dtype).copy_(self.detach())
+    def cpu(self, non_blocking=False):
+        host = _plain_empty(self.shape, dtype=self.dtype)
+        return host.copy_(self.detach(), non_blocking=non_blocking)
 
     @classmethod
     def __torch_function__(cls, function, types, arguments=(), options=None):
@@ -107,8 +114,6 @@ class OnGpu(torch.Tensor):
                 )
             if name == "new_empty":
                 return cls.gpu.upload(function(*arguments, **options))
-            if name == "_foreach_mul_":  # unlike the CPU's, it does not round the factor
-                return [tensor.copy_(tensor.float() * arguments[1]) for tensor in arguments[0]]
 
             def placed(output):
                 if any(output is other for other in given):
@@ -144,6 +149,26 @@ class Done:
 
 
 @contextmanager
+def with_memory(gpu):
+    """Within the block, the driver reports ``gpu.free``, and all host memory counts as pinned."""
+    reserved = {"reserved_bytes": {"all": {"current": 0, "peak": 0}}}
+    memory = {
+        "mem_get_info": lambda _: (gpu.free, 2**37),
+        "memory_stats_as_nested_dict": lambda _: reserved,
+        "get_per_process_memory_fraction": lambda _: 1.0,
+    }
+    with (
+        patch.multiple(torch.cuda, create=True, **memory),
+        patch.object(torch.Tensor, "pin_memory", lambda tensor: tensor),
+        patch.object(cuda, "LOOK_SECONDS", 0.0),
+    ):
+        try:
+            yield
+        finally:
+            cuda.side_stream.cache_clear()
+
+
+@contextmanager
 def simulated(kind):
     """Within the block, ``tensor.to(kind)`` works."""
     gpu = OnGpu.gpu = Gpu(kind)
@@ -156,6 +181,7 @@ def simulated(kind):
 
     streams = dict.fromkeys(("Stream", "Event", "current_stream"), Done)
     with (
+        with_memory(gpu),
         patch.object(torch.Tensor, "to", to),
         patch.object(torch, "empty", gpu.empty),
         patch.multiple(torch.cuda, device=gpu.selected, stream=nullcontext, **streams),

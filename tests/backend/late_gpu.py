@@ -12,7 +12,9 @@ Autocast, ``GradScaler`` and fused optimizers run their kernels for the CPU.
 """
 
 import math
+import os
 import threading
+import traceback
 import weakref
 from collections import deque
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -21,18 +23,20 @@ from unittest.mock import patch
 
 import torch
 import torch._dynamo  # the first optimizer would import it while torch.cuda is patched
-from tests.backend.devices import OnGpu
+from tests.backend.devices import OnGpu, with_memory
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 aten = torch.ops.aten
 DEVICE = torch.device("cuda", 0)
-FACTORIES = ("empty", "empty_like", "full", "zeros", "zeros_like")
+FACTORIES = ("empty", "empty_like", "full", "ones", "zeros", "zeros_like")
+VIEWS = ("reshape", "swapaxes", "view", "__getitem__")
+LIBRARY = f"{os.sep}src{os.sep}gradientmail{os.sep}"
 _lock = threading.RLock()
 
 
 class Stream:
-    def __init__(self, *_):
+    def __init__(self, *_, priority=0):
         self.queue = deque()
         """Kernels to call, and marks to wait for."""
 
@@ -94,6 +98,8 @@ class Event:
         return self.mark is None or self.mark.is_reached
 
     def synchronize(self):
+        if not self.query():
+            OnLateGpu.gpu.note_wait()
         self.mark.reach()
 
 
@@ -105,7 +111,15 @@ class LateGpu:
         self.default_stream = Stream()
         self.kernels = set()
         """Those that were launched."""
+        self.free = 2**36
+        self.waits = []
+        """The library's innermost functions at each time that the main thread has waited."""
         self._current = threading.local()
+
+    def note_wait(self):
+        if threading.current_thread() is threading.main_thread():
+            ours = [one.name for one in traceback.extract_stack() if LIBRARY in one.filename]
+            self.waits += [ours[-3:]] if ours else []
 
     def current_stream(self, *_):
         return getattr(self._current, "stream", self.default_stream)
@@ -120,6 +134,7 @@ class LateGpu:
             self._current.stream = before
 
     def synchronize(self):
+        self.note_wait()
         with _lock:
             self.current_stream().mark().reach()
 
@@ -183,9 +198,16 @@ class OnLateGpu(OnGpu):
     def record_stream(self, stream):
         getattr(self, "used_on", []).append(stream)  # a kernel's result is never reused
 
-    def to(self, device, *_, non_blocking=False, **__):
+    def to(self, target=None, *_, non_blocking=False, device=None, **__):
+        target = target or device
         # PyTorch's optimizers ask for their parameters' true device, and need not wait for it.
-        return self if non_blocking else super().to(device)
+        if non_blocking and isinstance(target, torch.device):
+            return self
+        return super().to(target, non_blocking=non_blocking)
+
+    def cpu(self, non_blocking=False):
+        host = _spoil(torch.empty(self.shape, dtype=self.dtype))
+        return host.copy_(self.detach(), non_blocking=non_blocking)
 
     @classmethod
     def __torch_function__(cls, function, types, arguments=(), options=None):
@@ -197,6 +219,8 @@ class OnLateGpu(OnGpu):
                 cls.gpu.synchronize()
             with Queueing():
                 result = super().__torch_function__(function, types, arguments, options)
+            if name in VIEWS:
+                result.viewed = arguments[0]  # as on a real device, a view keeps the memory
             blocks = name in ("copy_", "_foreach_copy_") and not (options or {}).get("non_blocking")
             if blocks and not all(isinstance(leaf, cls) for leaf in tree_leaves(arguments[:2])):
                 cls.gpu.synchronize()
@@ -223,13 +247,15 @@ def simulated_late():
     def to(tensor, *arguments, **options):
         if not (arguments and _is_cuda(arguments[0])):
             return plain_to(tensor, *arguments, **options)
+        if len(arguments) > 1 and arguments[1] is not None:
+            tensor = plain_to(tensor, arguments[1])
         if options.get("non_blocking"):
             return gpu.upload(tensor).copy_(tensor, non_blocking=True)
         gpu.synchronize()
         return tensor.detach().clone().as_subclass(OnLateGpu)
 
-    def autocast_on_cpu(kind):
-        return autocast("cpu", torch.float16 if kind == "cuda" else None)
+    def autocast_on_cpu(kind, dtype=None, **options):
+        return autocast("cpu", dtype or (torch.float16 if kind == "cuda" else None), **options)
 
     cuda = {
         "Stream": Stream,
@@ -248,4 +274,5 @@ def simulated_late():
         stack.enter_context(patch.multiple(torch.cuda, **cuda))
         if hasattr(torch, "accelerator"):  # a newer optimizer asks this whether a graph is captured
             stack.enter_context(patch("torch.accelerator.current_accelerator", return_value=None))
+        stack.enter_context(with_memory(gpu))
         yield gpu

@@ -9,7 +9,6 @@ import ml_dtypes
 import mlx.nn
 import numpy as np
 import pytest
-import torch
 from tests.backend.devices import simulated
 from tests.forked import output_of
 from torch import nn
@@ -19,7 +18,7 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.mlx import MlxBackend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.cuda_copies import PinnedPool
+from gradientmail.backend.torch.pinned import PinnedPool
 
 
 class Own(nn.Sequential):
@@ -78,7 +77,7 @@ def test_backends_are_found_by_name(name: str) -> None:
 def test_pinned_memory_lives_as_long_as_its_views() -> None:
     """The views outlive even their pool."""
     with simulated("cuda") as gpu:
-        views = [PinnedPool(torch, gpu.device).take(5_000_000)[10:30] for _ in range(4)]
+        views = [PinnedPool(gpu.device).take(5_000_000)[10:30] for _ in range(4)]
     for index, view in enumerate(views):
         view[:] = bytes([index]) * 20
     assert [bytes(view) for view in views] == [bytes([index]) * 20 for index in range(4)]
@@ -173,12 +172,11 @@ def test_read_only_buffers_do_not_warn() -> None:
 from gradientmail.backend import TorchBackend
 backend = TorchBackend()
 read_only = backend.array(memoryview(bytes(64)), "F32", (4, 4))
-data = backend.array(memoryview(bytearray(16)), "F4", (32,))
-scale = backend.array(memoryview(bytearray(1)), "F8_E8M0", (1,))
-backend.encode(read_only, "F4", data, scale)
-print(backend.sum_of_squares(read_only), scale.tolist())
+from gradientmail.arithmetic.operations import sum_of_squares
+from gradientmail.arithmetic.stored import Stored
+print(sum_of_squares(backend.device, Stored("F32", 16, memoryview(bytes(64)))))
 """
-    assert run_python(code) == "0.0 [127]\n"
+    assert run_python(code) == "0.0\n"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")
@@ -187,12 +185,13 @@ def test_background_arithmetic_leaves_the_threads_of_pytorch_idle() -> None:
     code = """
 import os, torch
 from gradientmail.backend.torch import TorchBackend
-backend, count = TorchBackend().background(), 2**21
+from gradientmail.arithmetic import operations, stored
+device, count = TorchBackend().default_device(), 2**21
 torch.set_num_threads(2)
-x, y = (backend.array(memoryview(bytearray(4 * count)), "F32", (count,)) for _ in range(2))
+x, y = (stored.Stored("F32", count, memoryview(bytearray(4 * count))) for _ in range(2))
 threads = lambda: len(os.listdir("/proc/self/task"))
 before = threads()
-backend.subtract(x, y, y), backend.dot(x, y)
+operations.subtract(device, x, y, y), operations.dot(device, x, y)
 after = threads()
 torch.ones(count)
 print(after - before, threads() > before, torch.get_num_threads())

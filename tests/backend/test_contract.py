@@ -9,15 +9,15 @@ import mlx.nn
 import numpy as np
 import pytest
 import torch
+from tests.backend.contract.parameters import Tensors
+from tests.backend.contract.suite import BackendContract
+from tests.backend.contract.values import Floats
 from torch import nn
 
 from gradientmail.backend.base import Backend
 from gradientmail.backend.mlx import MlxBackend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.testing.backend_contract import BackendContract
-from gradientmail.testing.backend_parameters import Tensors
-from gradientmail.testing.backend_values import Floats
 
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -63,7 +63,7 @@ class TestNumpyBackend(BackendContract):
 
 @pytest.mark.one_case
 class TestMlxBackend(BackendContract):
-    """Its arithmetic is NumPy's; its models are trees of modules."""
+    """Its models are trees of modules."""
 
     dtypes: Mapping[str, Any] = {"F32": mx.float32, "F16": mx.float16, "BF16": mx.bfloat16}
 

@@ -5,6 +5,7 @@ import math
 import threading
 import time
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,7 +15,7 @@ from tests.session.models import QUICK, Events
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
 from gradientmail.events import MemoryPlanned
-from gradientmail.features.scratch import budget
+from gradientmail.features.scratch import budget, device_memory
 
 KINDS = ["cuda", "mps", "xpu"]
 CARRYING = gm.DiLoCo(
@@ -84,11 +85,13 @@ def test_carry_gives_the_same_bits_with_room_for_any_number_of_tensors(dtype, ro
         roomy, full = (gpu.model(*own.values()) for _ in range(2))
         for model in (roomy, full):
             parameters = TorchBackend().bind(model)
+            parameters.use_free_memory()
             assert parameters.carry_over(parameters.stage(commit), parameters.stage(origin), 0.3)
             gpu.room = room * own["0"].nbytes
         for name, with_room, other in zip(own, roomy, full, strict=True):
             assert torch.equal(with_room.cpu(), other.cpu())
-            assert torch.equal(with_room.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
+            exact = commit[name].float() + 0.3 * (own[name].float() - origin[name].float())
+            assert torch.equal(with_room.cpu(), exact.to(dtype))
 
 
 def test_a_commit_staged_on_the_host_goes_to_the_device_tensor_by_tensor():
@@ -108,7 +111,7 @@ def paused(folder, group=None):
     Returns the peak on its GPU in the pause and in the next step, in fragments, and its values.
     """
     algorithm = replace(CARRYING, sync_every=8, fragments=4)
-    with simulated("cuda") as gpu:
+    with simulated("cuda") as gpu, patch.object(device_memory, "FIRST_STEPS", 1):
         model = gpu.model(*(torch.zeros(100) for _ in range(4)))
         with gm.Session(
             model, folder, algorithm=algorithm, carry=1, group=group, **QUICK
@@ -133,14 +136,15 @@ def test_a_paused_node_holds_one_commit_and_its_origin_on_the_gpu(tmp_path):
     assert paused(tmp_path) == (2, 2, {4, 6, 8, 10})
 
 
-def filling_the_gpu(group=None, **options):
+def filling_the_gpu(group=None, *, first_steps=1, free=2**36, **options):
     """Trains with a pass that needs all free memory of the GPU, while a commit has arrived.
 
     Returns the session's own peak on the GPU, in tensors, and the model's values.
     """
     tensor = torch.zeros(100)
     options |= QUICK | {"algorithm": CARRYING, "carry": 1, "group": group}
-    with simulated("cuda") as gpu:
+    with simulated("cuda") as gpu, patch.object(device_memory, "FIRST_STEPS", first_steps):
+        gpu.free = free
         model = gpu.model(*[tensor] * 8)
         gpu.room = 8 * tensor.nbytes
         with gm.Session(model, gm.MemoryMailbox(), **options) as session:
@@ -163,6 +167,15 @@ def test_a_job_that_just_fits_its_gpu_trains_if_nothing_is_staged_there():
     with pytest.raises(torch.cuda.OutOfMemoryError):
         filling_the_gpu()
     assert filling_the_gpu(stage_on_device=False) == (2, {9})
+
+
+def test_a_gpu_whose_steps_leave_little_free_is_not_used():
+    assert filling_the_gpu(free=2**29) == (2, {9})
+
+
+def test_the_first_steps_have_all_of_the_gpu():
+    _, found = filling_the_gpu(first_steps=device_memory.FIRST_STEPS)
+    assert found == {9}
 
 
 def test_stage_on_device_is_true_or_false():

@@ -333,10 +333,10 @@ def test_prices_are_quoted_unless_the_store_is_a_disk(cli):
     assert "egress" in cli("doctor --ssh --nodes 2 --price-egress 0.05").out
 
 
-def test_the_gpu_needs_room_for_three_fragments(cli):
+def test_the_gpu_needs_at_most_half_a_gibibyte(cli):
     command = "doctor --params 1B --dtype bf16 --fragments 20"
-    assert cli(f"{command} --json").json["gpu_bytes"] == pytest.approx(3e8, rel=1e-4)
-    assert "286.1 MiB of that GPU's memory" in cli(command).out
+    assert cli(f"{command} --json").json["gpu_bytes"] == 2**29
+    assert "512.0 MiB of that GPU's memory" in cli(command).out
 
 
 @pytest.mark.parametrize(("steps", "intervals"), [(1600, 4), (4000, 10)])

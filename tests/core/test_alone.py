@@ -17,7 +17,17 @@ from gradientmail import commands
 
 PACKAGE = Path(gm.__file__).parent
 PROGRAM = Path(__file__).with_name("published_node.py")
-KEPT = ("__init__.py", "__init__.pyi", "errors.py", "core", "mailbox", "backend", "events", "utils")
+KEPT = (
+    "__init__.py",
+    "__init__.pyi",
+    "errors.py",
+    "core",
+    "mailbox",
+    "backend",
+    "arithmetic",
+    "events",
+    "utils",
+)
 MOST_LINES = 11_000
 """The core's budget. Lower it when the core shrinks. A feature belongs in a folder of its own."""
 

@@ -17,14 +17,14 @@ from flax import linen, nnx
 from flax.training.train_state import TrainState
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
+from tests.backend.contract.parameters import BackendParameters
+from tests.backend.contract.suite import BackendContract
 from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
 from gradientmail.backend.jax import JaxParameters
 from gradientmail.node.learner import Learner
-from gradientmail.testing.backend_contract import BackendContract
-from gradientmail.testing.backend_parameters import BackendParameters
 
 
 @pytest.mark.each_value

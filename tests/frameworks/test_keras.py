@@ -7,12 +7,12 @@ import keras
 import numpy as np
 import pytest
 from keras import layers, ops
+from tests.backend.contract.suite import BackendContract
 from tests.frameworks.keras_node import new_model
 from tests.frameworks.kit import DTYPES, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import KerasBackend
-from gradientmail.testing.backend_contract import BackendContract
 
 
 @pytest.mark.each_value

@@ -32,7 +32,7 @@ def test_set_takes_the_options_of_a_node_beside_those_of_the_run(launch):
     assert session.algorithm.outer_lr == 0.5
     assert (settings.poll_interval, settings.is_billed, settings.threads) == (7, True, 3)
     assert settings.scratch == Path("spill").absolute()
-    assert isinstance(settings.merge_backend, NumpyBackend)
+    assert isinstance(settings.backend, NumpyBackend)
 
 
 LINES = [

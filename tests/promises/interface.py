@@ -121,12 +121,12 @@ def _broken_name(path: str, before: dict[str, list[str]]) -> tuple[str, set[str]
     """Why a program might fail now, and the words by which the changelog must name that."""
     module, _, names = path.partition(":")
     own = {names.rpartition(".")[2]}
+    owner = names.partition(".")[0]  # naming a class that is gone covers its members
     try:
         member = reduce(getattr, names.split("."), import_module(module))
     except ImportError:
-        return "it is gone", own
-    except AttributeError:  # naming a class that is gone covers its members
-        owner = names.partition(".")[0]
+        return "it is gone", {owner}
+    except AttributeError:
         return "it is gone", own if hasattr(import_module(module), owner) else {owner}
     now = described(member)
     why = lacking(before, now)

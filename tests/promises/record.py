@@ -48,7 +48,6 @@ MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail.mailbox.description": ("StoreDescription",),
     "gradientmail.patterns.barrier": ("Barrier",),
     "gradientmail.patterns.shared_queue": ("shared_queue",),
-    "gradientmail.testing.backend_contract": ("BackendContract",),
     "gradientmail.testing.mailbox_contract": ("MailboxContract",),
     "gradientmail.training_files": (),
     "gradientmail.verification": (),

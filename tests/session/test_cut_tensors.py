@@ -92,13 +92,13 @@ def test_a_lone_node_without_momentum_trains_as_its_plain_script():
 @pytest.mark.one_case
 def test_two_nodes_move_only_the_rows_that_they_train(formats, monkeypatch):
     block_rows = set()
-    flatten = spectral._flatten
+    flattening = spectral._flattening
 
-    def watched(blocks, bound, **layout):
-        block_rows.add(blocks.shape[1])
-        flatten(blocks, bound, **layout)
+    def watched(xp, gram, bound):
+        block_rows.add(gram.shape[1])
+        return flattening(xp, gram, bound)
 
-    monkeypatch.setattr(spectral, "_flatten", watched)
+    monkeypatch.setattr(spectral, "_flattening", watched)
     joined = Barrier(2, timeout=60)
 
     def node(number):

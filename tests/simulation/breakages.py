@@ -15,6 +15,7 @@ from tests.simulation.endings import BY_LENGTH, ON_REQUEST
 from tests.simulator.scenarios import Fault, NodeScenario, Scenario, Strike
 from tests.simulator.store import Connection
 
+from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.exchange import layout, payload_cache
 from gradientmail.core.exchange.lease import Lease
@@ -190,9 +191,8 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(self: Collector, payload: Payload) -> Any:
-        squares = self.context.run.encoded(payload).squares(
-            self.context.backend, self.fragment.specs
-        )
+        tensors = self.fragment.delta_in(payload)
+        squares = squares_of_each(self.context.device, tensors, self.fragment.specs)
         return {name: total if math.isfinite(total) else 1.0 for name, total in squares.items()}
 
     monkeypatch.setattr(Collector, "_measure", measure)
@@ -203,10 +203,18 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Run.merge
 
-    def merge(self: Run, backend: Any, parts: Any, take: Any, facts: Any, **state: Any) -> Any:
+    def merge(
+        self: Run, device: Any, fragment: Any, parts: Any, take: Any, facts: Any, **state: Any
+    ) -> Any:
         parts = list(parts)
         return original(
-            self, backend, parts if take is memory else parts + parts[-1:], take, facts, **state
+            self,
+            device,
+            fragment,
+            parts if take is memory else parts + parts[-1:],
+            take,
+            facts,
+            **state,
         )  # not verify
 
     monkeypatch.setattr(Run, "merge", merge)

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from tests.simulation.breakages import FAST, TWO, Breakage, scenario
 from tests.simulator.scenarios import Fault, Formats
-from tests.simulator.vector import VectorBackend
 
-from gradientmail.backend.base import Backend
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import add, convert, subtract
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep
-from gradientmail.core.algorithm.precision import encode_difference
 from gradientmail.core.exchange.payload import sha256_hex
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, Sealed
@@ -24,41 +24,20 @@ from gradientmail.verification.reading import memory
 
 
 def rounds_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = VectorBackend.encode_difference
+    def twice(device: Device, left: Stored, right: Stored, out: Stored) -> bool:
+        way = Stored("F8_E4M3", out.size, memory(out.size), memory(4))
+        return subtract(device, left, right, way) and convert(device, way, out)
 
-    def encode(self: VectorBackend, left: Any, right: Any, dtype: str, *rest: Any) -> bool:
-        way = array_of(self, len(left))
-        self.subtract(left, right, way)
-        codes = memory(len(left))
-        factor = self.array(memory(4), "F32", ())
-        self.encode(way, "F8_E4M3", codes, factor)
-        self.decode(codes, "F8_E4M3", factor, way)
-        return original(self, way, array_of(self, len(left)), dtype, *rest)
-
-    def twice(backend: Backend, *arguments: Any) -> list[str]:
-        assert isinstance(backend, VectorBackend)
-        with pytest.MonkeyPatch.context() as inside:
-            inside.setattr(VectorBackend, "encode_difference", encode)
-            return encode_difference(backend, *arguments)
-
-    monkeypatch.setattr(deltas, "encode_difference", twice)
-
-
-def array_of(backend: Backend, count: int) -> Any:
-    """Zeros in F32."""
-    return backend.array(memory(4 * count), "F32", (count,))
+    monkeypatch.setattr(deltas, "subtract", twice)
 
 
 def doubles_a_scale(monkeypatch: pytest.MonkeyPatch) -> None:
-    def doubled(backend: Backend, left: Any, right: Any, specs: Any, *rest: Any) -> list[str]:
-        bad = encode_difference(backend, left, right, specs, *rest)
-        out = rest[1]
-        for spec in specs:
-            scale = out[f"{spec.name}.scale"]
-            scale[0] += scale[0] not in (127, 254)
-        return bad
+    def doubled(device: Device, left: Stored, right: Stored, out: Stored) -> bool:
+        is_finite = subtract(device, left, right, out)
+        out.scale[0] += out.scale[0] not in (127, 254)
+        return is_finite
 
-    monkeypatch.setattr(deltas, "encode_difference", doubled)
+    monkeypatch.setattr(deltas, "subtract", doubled)
 
 
 def _swaps(monkeypatch: pytest.MonkeyPatch, pairs: Any) -> None:
@@ -86,35 +65,32 @@ def decodes_with_the_scale_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
 def forgets_the_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """Theta stays where it is, and the update says so."""
 
-    def commit(self: OuterStep, backend: Backend, spec: Any, change: Any, take: Any) -> None:
-        old = change.old.theta
-        encode_difference(backend, old, old, [spec], self.commit_dtype, change.update, take)
-        self._apply(backend, spec, change, take)
+    def write(self: OuterStep, device: Device, name: str, change: Any) -> bool:
+        old = change.old.theta[name]
+        subtract(device, old, old, change.update[name])
+        return add(device, old, change.update[name], change.new.theta[name])
 
-    monkeypatch.setattr(OuterStep, "_commit_update", commit)
+    monkeypatch.setattr(OuterStep, "_write_theta", write)
 
 
 def publishes_the_master(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of what the update leads to."""
+    original = OuterStep._write_theta
 
-    def apply(self: OuterStep, backend: Backend, spec: Any, change: Any, take: Any) -> None:
-        del self, take
-        backend.encode(change.new.master(spec.name), spec.dtype, change.new.theta[spec.name], None)
+    def write(self: OuterStep, device: Device, name: str, change: Any) -> bool:
+        original(self, device, name, change)
+        return convert(device, change.new.master(name), change.new.theta[name])
 
-    monkeypatch.setattr(OuterStep, "_apply", apply)
+    monkeypatch.setattr(OuterStep, "_write_theta", write)
 
 
 def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Theta becomes the master, in the verification's outer step, too."""
     original = OuterStep.__call__
 
-    def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
-        held = original(self, backend, specs, change, take)
-        for spec in specs:
-            master = change.new.master(spec.name)
-            theta = change.new.theta[spec.name]
-            if master is not theta:
-                backend.encode(theta, "F32", master, None)
+    def step(self: OuterStep, device: Device, spec: Any, change: Any) -> Any:
+        held = original(self, device, spec, change)
+        convert(device, change.new.theta[spec.name], change.new.master(spec.name))
         return held
 
     monkeypatch.setattr(OuterStep, "__call__", step)
@@ -134,13 +110,11 @@ def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     original = OuterStep.__call__
 
-    def step(self: OuterStep, backend: Backend, specs: Any, change: Any, take: Any) -> Any:
-        held = original(self, backend, specs, change, take)
-        for spec in specs:
-            short = backend.array(memory(2 * spec.count), "F16", spec.shape)
-            backend.encode(change.new.theta[spec.name], "F16", short, None)
-            backend.encode(change.new.master(spec.name), "F16", short, None)
-            backend.encode(short, spec.dtype, change.new.theta[spec.name], None)
+    def step(self: OuterStep, device: Device, spec: Any, change: Any) -> Any:
+        held = original(self, device, spec, change)
+        short = Stored("F16", spec.count, memory(2 * spec.count))
+        convert(device, change.new.master(spec.name), short)
+        convert(device, short, change.new.theta[spec.name])
         return held
 
     monkeypatch.setattr(OuterStep, "__call__", step)

@@ -7,14 +7,14 @@ from functools import partial
 import numpy as np
 import pytest
 from tests.simulator.recording_mailbox import RecordingMailbox
+from tests.simulator.vector_formats import write_numbers
 
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.core.algorithm.precision import encode_tensors, scale_name
+from gradientmail.core.algorithm.precision import scale_name
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.core.run import arrays_over
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
@@ -55,8 +55,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
     )
     await exchange.create_manifest(manifest)
     delta = fragment.delta.blank(memory)
-    out = arrays_over(BACKEND, delta, fragment.delta)
-    encode_tensors(BACKEND, {"w": VALUES.copy()}, fragment.specs, dtype, out)
+    write_numbers(fragment.delta_in(PayloadBuffer(delta, fragment.delta))["w"], VALUES)
     if damage is not None:
         name = scale_name("w") if dtype == "F4" else "w"
         start = fragment.delta.slots[name].start

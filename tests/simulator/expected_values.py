@@ -5,13 +5,14 @@ It uses the formats' definitions and plain sums, and is independent of the nodes
 """
 
 import math
+import operator
 from collections.abc import Iterator, Mapping
 
-from gradientmail.backend.base import Array, Backend
-from gradientmail.core.algorithm.precision import encode_tensors, fp32_array
-from gradientmail.core.exchange.sealing import Payload
+from tests.simulator.vector_formats import numbers_of, write_numbers
+
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.learner.shared_state import Outgoing
-from gradientmail.core.run import Fragment, arrays_over
+from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.sharding.cursors import Cursor
 from gradientmail.node.records import RoundRecord, SnapshotRecord
@@ -29,38 +30,32 @@ ROUNDING = 1e-5
 """The relative error allowed in an averaged buffer, since a commit computes its sums in fp32."""
 
 
-def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview:
+def expected_delta(run: Run, outgoing: Outgoing) -> memoryview:
     """The bytes that a snapshot's payload must have: ``anchor − θ`` in fp32, rounded once."""
     fragment = run.fragments[outgoing.fragment]
-    buffer = fragment.delta.blank(memory)
-    differences: dict[str, Array] = {}
-    for spec in fragment.specs:
-        differences[spec.name] = fp32_array(backend, spec, memory)
-        anchor = outgoing.anchor.arrays[spec.name]
-        theta = outgoing.copy.arrays[spec.name]
-        backend.subtract(anchor, theta, differences[spec.name])
-    out = arrays_over(backend, buffer, fragment.delta)
-    encode_tensors(backend, differences, fragment.specs, run.algorithm.delta_dtype, out)
-    return buffer
+    payload = PayloadBuffer(fragment.delta.blank(memory), fragment.delta)
+    anchor = fragment.theta_in(outgoing.anchor.payload)
+    theta = fragment.theta_in(PayloadBuffer(outgoing.copy.buffer, fragment.theta))
+    for name, out in fragment.delta_in(payload).items():
+        write_numbers(out, map(operator.sub, numbers_of(anchor[name]), numbers_of(theta[name])))
+    return payload.buffer
 
 
-def delta_arrays(
-    backend: Backend, run: Run, fragment: Fragment, delta: Payload
-) -> dict[str, Array]:
-    """Decode a pseudo-gradient's payload in the same way as an aggregator does."""
-    return {spec.name: run.encoded(delta).whole(backend, spec, memory) for spec in fragment.specs}
+def delta_numbers(fragment: Fragment, delta: Payload) -> dict[str, list[float]]:
+    """Decode a pseudo-gradient's payload."""
+    return {name: numbers_of(tensor) for name, tensor in fragment.delta_in(delta).items()}
 
 
 def delta_fault(
-    backend: Backend, run: Run, record: SnapshotRecord, delta: Payload, most_a_step: float
+    run: Run, record: SnapshotRecord, delta: Payload, most_a_step: float
 ) -> tuple[str, str] | None:
     """Return the invariant that a pseudo-gradient violates, with a description; else None.
 
     ``most_a_step`` is the largest change that one step of the node can make to a value.
     """
     fragment = run.fragments[run.schedule.fragment(record.round)]
-    decoded = delta_arrays(backend, run, fragment, delta)
-    square = sum(map(backend.sum_of_squares, decoded.values()))
+    decoded = delta_numbers(fragment, delta)
+    square = sum(math.sumprod(row, row) for row in decoded.values())
     count = sum(spec.count for spec in fragment.specs)
     longer = 1.01 * LENGTHENING.get(run.algorithm.delta_dtype or "", 1.0)
     furthest = longer * most_a_step * record.steps * math.sqrt(count)
@@ -73,7 +68,6 @@ def delta_fault(
 
 
 def buffer_faults(
-    backend: Backend,
     run: Run,
     record: RoundRecord,
     deltas: Mapping[str, Payload],
@@ -87,17 +81,15 @@ def buffer_faults(
         return  # no buffers, or a violation that is reported elsewhere
     weights = {part.learner: part.weight if part.scale else 0.0 for part in record.participants}
     total_weight = sum(weights.values()) or 1.0
-    decoded = {
-        learner: delta_arrays(backend, run, fragment, delta) for learner, delta in deltas.items()
-    }
-    old_state = before.arrays(backend)
-    new_state = after.arrays(backend)
+    decoded = {learner: delta_numbers(fragment, delta) for learner, delta in deltas.items()}
+    old_state = before.tensors(fragment)
+    new_state = after.tensors(fragment)
     for name in names:
         if name in run.exact or run.algorithm.commit_dtype in (None, "F32"):
-            old = list(old_state.theta[name])  # the pseudo-gradients were measured from it
+            old = numbers_of(old_state.theta[name])  # the pseudo-gradients were measured from it
         else:
-            old = list(old_state.master(name))
-        new = list(new_state.master(name))
+            old = numbers_of(old_state.master(name))
+        new = numbers_of(new_state.master(name))
         moves = {learner: list(arrays[name]) for learner, arrays in decoded.items()}
         for index, value in enumerate(old):
             weighted = math.fsum(weights[learner] * moves[learner][index] for learner in moves)

@@ -151,7 +151,7 @@ class RecordingMailbox(MemoryMailbox):
         """Record the pseudo-gradient that a node may publish for this snapshot."""
         assert self.run is not None
         expected = self._expected.setdefault((outgoing.round, learner), {})
-        delta = expected_delta(self._backend, self.run, outgoing)
+        delta = expected_delta(self.run, outgoing)
         expected[sha256_hex(delta)] = delta
 
     def plain_sha256(self, theta: Ref) -> str:
@@ -335,7 +335,7 @@ class RecordingMailbox(MemoryMailbox):
         delta = self._delta(record)
         if delta is None or self.run is None:
             return
-        fault = delta_fault(self._backend, self.run, record, delta, self._most_a_step)
+        fault = delta_fault(self.run, record, delta, self._most_a_step)
         if fault is not None:
             invariant, detail = fault
             self.report(invariant, record.key, detail)
@@ -386,7 +386,7 @@ class RecordingMailbox(MemoryMailbox):
         new = at_once(self._commits.check(record, old, complete=True))
         self._keep_state(fragment, new)
         if deltas and old and new and len(deltas) == len(record.participants):
-            for text in buffer_faults(self._backend, self.run, record, deltas, old, new):
+            for text in buffer_faults(self.run, record, deltas, old, new):
                 self.report("buffers", key, text)
         for round_number, learner in list(self._expected):
             if round_number <= number:

@@ -1,6 +1,6 @@
-"""Encodes and decodes small arrays in plain Python, in the formats of ``Backend.encode``.
+"""Encodes and decodes small arrays in plain Python, in the formats of payloads.
 
-It searches a table of each format's values, which is slow but independent of the other backends.
+It searches a table of each format's values, which is slow but independent of the library's codecs.
 """
 
 import math
@@ -10,7 +10,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched, pairwise
 
-from gradientmail.core.algorithm.precision import BLOCK
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.utils.schema import BLOCK
 
 _WIDTHS = {"F32": 4, "F16": 2, "BF16": 2}
 _E4M3_SIGN = 0x80
@@ -42,7 +43,7 @@ _E2M1_MIDPOINTS = _midpoints(_E2M1)
 
 
 class Packed:
-    """``VectorBackend``'s array type for F16, BF16 and 0-d arrays. All others are memoryviews.
+    """A ``Vector``'s row of F16 or BF16. One of F32 is a memoryview.
 
     The elements are stored in a buffer, which the array keeps alive.
     """
@@ -119,6 +120,26 @@ def _unpack(data: memoryview, dtype: str) -> list[float]:
     wide[2::4] = data[0::2]
     wide[3::4] = data[1::2]
     return array("f", bytes(wide)).tolist()
+
+
+def numbers_of(tensor: Stored) -> list[float]:
+    """Decode a tensor of any format."""
+    if tensor.dtype == "F4":
+        return array("f", decode_e2m1(tensor.data, tensor.scale, tensor.size)).tolist()
+    if tensor.dtype == "F8_E4M3":
+        return array("f", decode_e4m3(tensor.data, tensor.scale.cast("f")[0])).tolist()
+    return _unpack(tensor.data, tensor.dtype)
+
+
+def write_numbers(tensor: Stored, values: Iterable[float]) -> None:
+    """Round ``values`` to F32, and encode them into a tensor of any format."""
+    singles = array("f", values).tolist()
+    if tensor.dtype == "F4":
+        tensor.data[:], tensor.scale[:] = encode_e2m1(singles)
+    elif tensor.dtype == "F8_E4M3":
+        tensor.data[:], tensor.scale.cast("f")[0] = encode_e4m3(singles)
+    else:
+        tensor.data[:] = pack(singles, tensor.dtype)
 
 
 def encode_e4m3(values: Sequence[float]) -> tuple[bytes, float]:

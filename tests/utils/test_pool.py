@@ -13,6 +13,7 @@ import torch
 
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
+from gradientmail.core.algorithm import outer
 from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.utils.pool import PIECE, SMALL, Pool, each_tensor, spread
 from gradientmail.utils.schema import TensorSpec
@@ -104,26 +105,22 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
     assert len(found) == 1
 
 
-def test_a_pytorch_model_is_merged_by_numpy_unless_pytorch_is_chosen(monkeypatch):
-    def steps_of_pytorch(backend):
-        calls = []
-        model = torch.nn.Linear(2, 2).bfloat16()
-        with monkeypatch.context() as patch:
-            step = TorchBackend.nesterov
-            patch.setattr(
-                TorchBackend, "nesterov", lambda *a, **k: calls.append(1) or step(*a, **k)
-            )
-            with gm.Session(
-                model,
-                gm.MemoryMailbox(),
-                algorithm=gm.DiLoCo(1, 1, overlap_steps=0),
-                backend=backend,
-            ) as session:
-                session.step(samples=1)
-        return len(calls)
-
-    assert steps_of_pytorch(None) == 0
-    assert steps_of_pytorch(TorchBackend()) == 2
+@pytest.mark.parametrize(("backend", "kind"), [(None, np.ndarray), (TorchBackend(), torch.Tensor)])
+def test_a_pytorch_model_on_the_cpu_is_merged_by_numpy_unless_pytorch_is_chosen(
+    monkeypatch, backend, kind
+):
+    kinds = []
+    step = outer.nesterov
+    monkeypatch.setattr(
+        outer, "nesterov", lambda *a, **k: kinds.append(type(a[0])) or step(*a, **k)
+    )
+    model = torch.nn.Linear(2, 2).bfloat16()
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
+    with gm.Session(model, gm.MemoryMailbox(), algorithm=algorithm, backend=backend) as session:
+        model.weight.data += 1
+        model.bias.data += 1
+        session.step(samples=1)
+    assert kinds == [kind, kind]
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,8 @@ from tests.session.models import QUICK, net, train_step
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import gradientmail as gm
+from gradientmail.arithmetic.numpy.host import HOST_DEVICE
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.features.merging import spectral
 from gradientmail.utils.buffers import HOST, BufferPool
 
@@ -78,13 +80,17 @@ def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) 
     inside = threading.Event()
     of_blas = threading.Lock()
 
-    def multiply(*_: object, **__: object) -> None:
+    gram = spectral._gram
+
+    def multiply(*arguments: object) -> object:
         with of_blas:
             inside.set()
             time.sleep(0.2)
+            return gram(*arguments)
 
-    monkeypatch.setattr(spectral, "_flatten", multiply)
-    thread = threading.Thread(target=spectral.flatten, args=(memoryview(bytearray(16)), (2, 2), 2))
+    monkeypatch.setattr(spectral, "_gram", multiply)
+    matrix = Stored("F32", 4, memoryview(bytearray(16)))
+    thread = threading.Thread(target=spectral.flatten, args=(HOST_DEVICE, matrix, (2, 2), 2))
     thread.start()
     assert inside.wait(90)
     assert in_a_child(lambda: not of_blas.locked()) == "works"

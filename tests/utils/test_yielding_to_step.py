@@ -10,7 +10,7 @@ from tests.session.models import ALGORITHM, QUICK, net
 
 import gradientmail as gm
 from gradientmail.backend import backend_for
-from gradientmail.backend.torch.model import TWO_PASSES_FROM
+from gradientmail.backend.torch.model import CPU_CHUNK
 from gradientmail.core.syncer import publisher
 from gradientmail.utils import loop_thread
 
@@ -75,7 +75,7 @@ def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-@pytest.mark.parametrize("sizes", [[3], [TWO_PASSES_FROM], [3, TWO_PASSES_FROM, 0, 5]])
+@pytest.mark.parametrize("sizes", [[3], [CPU_CHUNK + 1], [3, CPU_CHUNK + 1, 0, 5]])
 def test_small_and_large_tensors_are_carried_over_alike(dtype, sizes):
     def filled(value):
         return {str(i): torch.full((n,), value + i, dtype=dtype) for i, n in enumerate(sizes)}

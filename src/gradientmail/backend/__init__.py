@@ -1,4 +1,4 @@
-"""One backend per framework: it reads and writes models, and does the tensor math of a round.
+"""One backend per framework: it reads and writes models, and knows where to compute a round.
 
 A backend and its framework are imported on first use: when a model of that framework is passed, or
 when the backend is imported by name, as in ``from gradientmail.backend import NumpyBackend``. To
@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from gradientmail.backend.keras import KerasBackend  # noqa: F401
     from gradientmail.backend.mlx import MlxBackend
     from gradientmail.backend.numpy.backend import NumpyBackend
-    from gradientmail.backend.torch.backend import TorchBackend
-    from gradientmail.backend.torch.device import TorchDeviceBackend
+    from gradientmail.backend.torch.backend import TorchBackend, TorchDeviceBackend
 
 # Without JaxBackend and KerasBackend, so that ``import *`` does not need their frameworks.
 __all__ = [
@@ -39,7 +38,7 @@ _BACKEND_MODULES = {
     "MlxBackend": "gradientmail.backend.mlx",
     "NumpyBackend": "gradientmail.backend.numpy",
     "TorchBackend": "gradientmail.backend.torch",
-    "TorchDeviceBackend": "gradientmail.backend.torch.device",
+    "TorchDeviceBackend": "gradientmail.backend.torch.backend",
 }
 """The module of each backend."""
 

@@ -6,9 +6,11 @@ from collections.abc import Collection, Container, Mapping
 
 import numpy as np
 
+from gradientmail.arithmetic.formulas import carried_statistic
+from gradientmail.arithmetic.library import quiet
+from gradientmail.arithmetic.numpy.arrays import DTYPES, Values
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.chunks import DTYPES, Values, quiet
 from gradientmail.backend.state import Checksum, State, checksum_of, dtype_name
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
@@ -115,9 +117,8 @@ class AssignedParameters(Parameters):
         for name, array, _ in self._located(staged.keys() & self.averaged):
             theta = self._to_numpy(array)
             commit = self._staged_values(staged[name])
-            moved = commit + (theta - self._staged_values(origin[name]))
-            bounds = np.minimum(commit, theta), np.maximum(commit, theta)
-            new[name] = np.asarray(np.clip(moved, *bounds), commit.dtype)
+            start = self._staged_values(origin[name])
+            new[name] = np.asarray(carried_statistic(np, commit, theta, start), commit.dtype)
         trained_origin = {name: origin[name] for name in staged if name not in self.averaged}
         self._write(new, trained_origin, share)
         return True

@@ -1,34 +1,20 @@
-"""The interface to a framework: reading and writing a model, and arithmetic on its tensors.
+"""The interface to a framework: reading and writing a model, and where its rounds are computed.
 
-``Parameters`` is one model, used by its training thread. ``Backend`` is arithmetic over host
-memory. Any thread may call it, but two calls must not use the same array at once. Arrays are views
-of buffers that the caller owns, and results go into arrays that the caller passes. A tensor thus
-stays in one place from the model to the store.
-
-Arrays are contiguous. A backend processes them in few, long calls that release the interpreter's
-lock, since each call takes the lock from the training loop. It may ``utils.pool.spread`` those
-calls over the node's threads. Sums are float64. Equal inputs give equal bytes.
+``Parameters`` is one model, used by its training thread. It exchanges contiguous *host arrays*,
+which are views of buffers that the caller owns. A tensor thus stays in one place from the model to
+the store.
 """
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from functools import cache
 from typing import Any
 
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.library import Array
 from gradientmail.backend.constants import Constant, constant_of
-from gradientmail.backend.state import Checksum, State
+from gradientmail.backend.state import Checksum, State, Values
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.schema import Schema
-
-type Array = Any
-"""A tensor of the backend's framework (``torch.Tensor``, ``numpy.ndarray``, …)."""
-
-type Combination = Sequence[tuple[float, Array]]
-"""The tensor ``Σ cᵢ·xᵢ``, as a sequence of terms. An empty sequence stands for the zero tensor."""
-
-type WeightedSum = tuple[Sequence[float], Array]
-"""A factor for each term of a sum, and the F32 array for the result."""
 
 type Stage = Callable[[Mapping[str, Array]], Mapping[str, Array]]
 """``Parameters.stage`` or ``Parameters.stage_on_host``."""
@@ -71,8 +57,8 @@ class Parameters(ABC):
         The time of those steps then does not count as the cost of the copy.
         """
 
-    def spare_device(self) -> None:  # noqa: B027 - optional
-        """From now on, hold no device memory while the model trains. Training thread."""
+    def use_free_memory(self) -> None:  # noqa: B027 - optional
+        """From now on, use device memory that the steps so far have left free. Training thread."""
 
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
@@ -132,7 +118,7 @@ class Parameters(ABC):
         """Write ``mixing·θ + (1−mixing)·Θ`` into the parameters θ, where Θ is ``staged``.
 
         Training thread. It writes in place: storage, ``requires_grad`` and optimizer state stay as
-        they are, and autograd does not notice. It waits for the device only to copy from the host.
+        they are, and autograd does not notice. The caller must not change the arrays afterwards.
         """
 
     def carry_over(
@@ -186,6 +172,11 @@ class Parameters(ABC):
         del names
         return {}
 
+    def read_ahead(self, names: Collection[str]) -> Mapping[str, Callable[[], Values]]:
+        """Begin to copy some of the named tensors, if ``read_state`` would wait for a device."""
+        del names
+        return {}
+
     def write_state(self, state: State) -> None:  # noqa: B027 - optional
         """Load the tensors of ``state`` that the model has."""
 
@@ -200,12 +191,11 @@ class Parameters(ABC):
 
 
 class Backend(ABC):
-    """The tensor operations that rounds need, implemented in one framework on host memory.
-
-    ``bind`` wraps a model of that framework as ``Parameters``.
-    """
+    """What differs between frameworks: their models, their host arrays, and their devices."""
 
     name: str
+    device: Device
+    """Computes the rounds of a session that was given this backend as ``backend=``."""
 
     @abstractmethod
     def bind(self, model: object) -> Parameters:
@@ -214,215 +204,24 @@ class Backend(ABC):
         Raises ``ValueError`` or ``TypeError`` with a message that says what is wrong.
         """
 
+    def default_device(self) -> Device:
+        """Return the device that computes the bound model's rounds, unless the user chooses one."""
+        return self.device
+
     def pool(self) -> BufferPool:
         """Host memory for fast copies to and from the bound model's device."""
         return HOST
-
-    @property
-    def has_threads(self) -> bool:
-        """Whether one call already computes on many cores, so that a pool would multiply them."""
-        return False
-
-    def background(self) -> "Backend":
-        """The backend that computes beside a model's training."""
-        return self
 
     @abstractmethod
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Array:
         """View ``buffer``, which holds exactly one tensor of this dtype and shape, as an array.
 
-        The array keeps ``buffer`` alive. For ``F4``, ``shape`` counts elements, but the result is
-        an array of bytes with two elements in each. ``buffer`` may be read-only if nothing is
-        written to the array.
+        The array keeps ``buffer`` alive. ``buffer`` may be read-only if nothing is written to it.
         """
-
-    def part(self, array: Array, start: int, stop: int) -> Array:
-        """A flat view of the elements from ``start`` to ``stop``. ``F4`` is not supported.
-
-        The default works for arrays that have ``reshape``.
-        """
-        return array.reshape(-1)[start:stop]
 
     def on_host(self, array: Array) -> Array:
         """An array from a user's saved state, made contiguous and moved to host memory."""
         return array
-
-    @abstractmethod
-    def subtract(self, left: Array, right: Array, out: Array) -> None:
-        """``out = left − right``, computed in fp32 and rounded to ``out``'s dtype (nearest even).
-
-        The arrays have the same shape, and each is F32, F16 or BF16. ``out`` may be ``right``.
-        """
-
-    @abstractmethod
-    def add(self, left: Array, right: Array, out: Array) -> None:
-        """``out = left + right``, with the same rounding and requirements as ``subtract``."""
-
-    @abstractmethod
-    def sum_of_squares(self, x: Array) -> float:
-        """``Σ x²`` of an F32, F16 or BF16 array, in float64.
-
-        The result is finite if and only if every element is finite.
-        """
-
-    def is_finite(self, x: Array) -> bool:
-        """Whether every element of an F32, F16 or BF16 array is finite. Override for speed."""
-        return math.isfinite(self.sum_of_squares(x))
-
-    @abstractmethod
-    def clamp(self, x: Array, limit: float) -> None:
-        """Clamp an F32, F16 or BF16 array to [−limit, limit], in place; NaN becomes 0.
-
-        ``limit`` must be positive and exactly representable in the array's dtype.
-        """
-
-    @abstractmethod
-    def dot(self, x: Array, y: Array) -> float:
-        """``Σ x·y`` of two F32, F16 or BF16 arrays with finite elements, in float64."""
-
-    def subtract_squares(self, left: Array, right: Array, out: Array) -> float:
-        """``subtract``, then return ``sum_of_squares(out)``. A backend may do both in one pass."""
-        self.subtract(left, right, out)
-        return self.sum_of_squares(out)
-
-    def dot_squares(self, x: Array, y: Array) -> tuple[float, float]:
-        """Return ``dot(x, y)`` and ``sum_of_squares(y)``.
-
-        ``x`` must be finite. If ``y`` is not, the sum of squares is not finite, and the dot product
-        is undefined.
-        """
-        squares = self.sum_of_squares(y)
-        if not math.isfinite(squares):
-            return math.nan, squares
-        return self.dot(x, y), squares
-
-    @abstractmethod
-    def accumulate(self, out: Array, x: Array, *, keep: float, scale: float) -> None:
-        """``out = keep·out + scale·x``, where ``out`` is F32.
-
-        If ``keep`` is 0, ``out`` is not read, and an F32 ``x`` may be ``out`` itself. Otherwise the
-        two must not share memory.
-
-        ``keep``, ``scale`` and each product are rounded to fp32 before the sum, so that exact
-        opposites cancel exactly. ``scale`` may lie outside fp32's range. The result must still be
-        correct if it lies inside that range.
-        """
-
-    @abstractmethod
-    def combine(self, delta: Combination, out: Array) -> None:
-        """``out = Σ cᵢ·xᵢ``, where ``out`` is F32. Each product is rounded before the sum.
-
-        An empty sum is zero. The ``cᵢ`` may lie outside fp32's range, here and in ``nesterov``.
-        """
-
-    @abstractmethod
-    def nesterov(
-        self,
-        delta: Combination,
-        momentum: Array | None,
-        master: Array,
-        *,
-        beta: float,
-        lr: float,
-        new_momentum: Array,
-        new_master: Array,
-    ) -> bool:
-        """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in fp32, in one pass.
-
-        Returns whether all of ``master'`` is finite.
-        ``momentum=None`` is zero. ``master`` may be F32, F16 or BF16 (read as fp32); the outputs
-        are F32. Each element's inputs are read before it is written, so outputs may reuse inputs.
-        ``new_momentum`` may be ``momentum``. ``new_master`` may be ``master`` or an array of
-        ``delta``, if that array is F32. No other arguments may share memory.
-        """
-
-    @abstractmethod
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        """Write the F32 array ``x`` as ``dtype`` into ``data``, rounded to nearest even.
-
-        ``F32``, ``F16`` and ``BF16`` have no ``scale``. The other formats store ``x / 2^k``. If all
-        elements are zero, ``k`` is 0. Otherwise it is clamped to the range from −126 to 127.
-
-        For ``F8_E4M3``, ``k = ⌊log2 max|x|⌋ − 7``, and ``scale`` is ``2^k`` as an F32 of shape ().
-
-        ``F4`` is E2M1, as in the OCP Microscaling formats. ``x`` is flattened and zero-padded to
-        blocks of 32. Each block has its own ``k = ⌊log2 max|x|⌋ − 2``, stored in ``scale`` as the
-        byte ``k + 127``. Each byte of ``data`` holds two elements, the first in its low half. The
-        codes 0 to 7 stand for the magnitudes 0, ½, 1, 1½, 2, 3, 4 and 6; larger ones become 6. A
-        negative element adds 8 to its code.
-        """
-
-    @abstractmethod
-    def decode(self, data: Array, dtype: str, scale: Array | None, out: Array) -> None:
-        """Decode the output of ``encode`` exactly, into the F32 array ``out``."""
-
-    def decoded_squares(
-        self, data: Array, dtype: str, scale: Array, blank: Callable[[], Array]
-    ) -> float:
-        """The ``sum_of_squares`` of quantized ``data``. A backend may do without decoding it.
-
-        ``blank`` allocates an F32 scratch array for the elements. The padding of ``F4`` may count.
-        """
-        decoded = blank()
-        self.decode(data, dtype, scale, decoded)
-        return self.sum_of_squares(decoded)
-
-    def sum_decoded(
-        self,
-        terms: Sequence[tuple[Array, Array | None]],
-        dtype: str,
-        sums: Sequence[WeightedSum],
-        blank: Callable[[], Array],
-    ) -> None:
-        """Write weighted sums of one or more ``terms``, rounded as by ``accumulate``, in order.
-
-        A term is data of ``dtype`` with its scale, or with None in a plain format. ``blank``
-        allocates an F32 scratch array of the shape of the sums.
-        """
-        decoded = cache(blank)
-        for index, (data, scale) in enumerate(terms):
-            if scale is not None:
-                self.decode(data, dtype, scale, decoded())
-            values = data if scale is None else decoded()
-            keep = 1.0 if index else 0.0  # the first term overwrites what the arrays held
-            for factors, out in sums:
-                self.accumulate(out, values, keep=keep, scale=factors[index])
-
-    def encode_difference(
-        self,
-        left: Array,
-        right: Array,
-        dtype: str,
-        data: Array,
-        scale: Array,
-        blank: Callable[[], Array],
-    ) -> bool:
-        """Encode ``left − right`` in a quantized ``dtype``. A backend may do it in one pass.
-
-        ``blank`` allocates an F32 scratch array of the shape of ``left``. Returns False if an
-        element of the difference is not finite; ``data`` and ``scale`` are then undefined.
-        """
-        difference = blank()
-        self.subtract(left, right, difference)
-        self.encode(difference, dtype, data, scale)
-        return math.isfinite(self.sum_of_squares(difference))
-
-    def add_decoded(
-        self,
-        base: Array,
-        data: Array,
-        dtype: str,
-        scale: Array,
-        out: Array,
-        blank: Callable[[], Array],
-    ) -> None:
-        """Decode the quantized ``data``, and write ``out = base + decoded``.
-
-        ``blank`` allocates an F32 scratch array of the shape of ``base``.
-        """
-        decoded = blank()
-        self.decode(data, dtype, scale, decoded)
-        self.add(base, decoded, out)
 
 
 def trainable_changed(what: str) -> ValueError:
@@ -431,21 +230,3 @@ def trainable_changed(what: str) -> ValueError:
         f"{what} since the session began. All nodes of a run exchange the same tensors: change "
         "the model before or after the session"
     )
-
-
-def fp32_factors(scale: float) -> list[float]:
-    """Split ``scale`` into factors that each fit into fp32, to be applied one after another.
-
-    A coefficient may lie outside fp32's range while its products with an array lie within it.
-    Raises ``ValueError`` if ``scale`` is not finite.
-    """
-    if not math.isfinite(scale):
-        raise ValueError(f"a coefficient must be finite, not {scale!r}")
-    factors: list[float] = []
-    while abs(scale) > 2.0**127:
-        factors.append(2.0**100)
-        scale *= 2.0**-100
-    while 0.0 < abs(scale) < 2.0**-126:
-        factors.append(2.0**-100)
-        scale *= 2.0**100
-    return [*factors, scale]

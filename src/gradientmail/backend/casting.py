@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import override
 
+from gradientmail.arithmetic.library import quiet
 from gradientmail.backend.base import Array, Backend, Parameters, Sums
 from gradientmail.backend.wrapper import Wrapper
 from gradientmail.events.base import shown_names
@@ -96,29 +97,29 @@ class _Casting(Wrapper):
         remainders = dict(self._remainders)
 
         @cache
+        @quiet
         def convert() -> None:
             wait_for_copy()
             for name in self._own.keys() & arrays.keys():
-                remainder = remainders[name] if name in remainders else self._zeros(name, "F32")
-                self._backend.add(copies[name], remainder, arrays[name])
+                arrays[name][...] = self._fp32(name, copies[name]) + remainders.get(name, 0.0)
 
         return convert
 
+    @quiet
     def _rounded(self, arrays: Arrays, remainders: Arrays) -> Arrays:
         """Return ``arrays`` without ``remainders``, in the model's dtypes."""
         rounded = self._blanks(arrays)
         for name in self._own.keys() & arrays.keys():
-            zeros = rounded[name]
-            self._backend.subtract(arrays[name], remainders.get(name, zeros), out=zeros)
+            rounded[name][...] = self._fp32(name, arrays[name]) - remainders.get(name, 0.0)
         return rounded
 
+    @quiet
     def _remainders_of(self, arrays: Arrays, rounded: Arrays) -> dict[str, Array]:
         """Return what the rounding has lost. Float32 loses nothing."""
         remainders: dict[str, Array] = {}
         for name in self._own.keys() & arrays.keys():
             if self._own[name].dtype != "F32":
-                remainders[name] = self._zeros(name, "F32")
-                self._backend.subtract(arrays[name], rounded[name], out=remainders[name])
+                remainders[name] = self._fp32(name, arrays[name]) - self._fp32(name, rounded[name])
         return remainders
 
     def _blanks(self, arrays: Arrays) -> Arrays:
@@ -127,6 +128,11 @@ class _Casting(Wrapper):
             name: self._zeros(name, self._own[name].dtype) if name in self._own else array
             for name, array in arrays.items()
         }
+
+    def _fp32(self, name: str, array: Array) -> Array:
+        copy = self._zeros(name, "F32")
+        copy[...] = array
+        return copy
 
     def _zeros(self, name: str, dtype: str) -> Array:
         spec = with_dtype(self._own[name], dtype)

@@ -23,10 +23,11 @@ except ModuleNotFoundError as error:
 
 import numpy as np
 
+from gradientmail.arithmetic.formulas import carried
+from gradientmail.arithmetic.numpy.arrays import Values
 from gradientmail.backend.assigned import Arrays, AssignedParameters, spec_of
 from gradientmail.backend.base import Array, trainable_changed
-from gradientmail.backend.numpy.backend import HostArithmetic
-from gradientmail.backend.numpy.chunks import Values
+from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.pieces import Piece
 from gradientmail.backend.state import State
 from gradientmail.backend.tree import Cell, Tree
@@ -45,8 +46,8 @@ _LOOP_ADVICE = (
 )
 
 
-class JaxBackend(HostArithmetic):
-    """Binds a ``Tree`` or a Flax NNX module, and does arithmetic in NumPy."""
+class JaxBackend(NumpyBackend):
+    """Binds a ``Tree`` or a Flax NNX module, and computes rounds in NumPy."""
 
     name = "jax"
 
@@ -344,8 +345,8 @@ def _updated(theta: Array, start: int, committed: Array, origin: Array, share: f
 
 @jax.jit
 def _moved(committed: Array, theta: Array, origin: Array, share: float) -> Array:
-    progress = theta.astype(jnp.float32) - origin.astype(jnp.float32)
-    return (committed.astype(jnp.float32) + share * progress).astype(committed.dtype)
+    wide = (array.astype(jnp.float32) for array in (committed, theta, origin))
+    return carried(*wide, share=share).astype(committed.dtype)
 
 
 @jax.jit

@@ -20,22 +20,23 @@ except ModuleNotFoundError as error:
 
 import numpy as np
 
+from gradientmail.arithmetic.formulas import carried
+from gradientmail.arithmetic.numpy.arrays import Values
 from gradientmail.backend.assigned import Arrays, AssignedParameters
 from gradientmail.backend.base import Array, trainable_changed
-from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.state import State
 
 _ON_JAX = keras.backend.backend() == "jax"
 # On PyTorch a model is a torch.nn.Module too, whose session's state must hold tensors.
 _ON_TORCH = keras.backend.backend() == "torch"
 if TYPE_CHECKING or not _ON_TORCH:
-    from gradientmail.backend.numpy.backend import HostArithmetic as Arithmetic
+    from gradientmail.backend.numpy.backend import NumpyBackend as HostArrays
 else:
-    from gradientmail.backend.torch.backend import TorchBackend as Arithmetic
+    from gradientmail.backend.torch.backend import TorchBackend as HostArrays
 
 
-class KerasBackend(Arithmetic):
-    """Binds Keras models. It does arithmetic in NumPy, or in PyTorch if Keras runs on that."""
+class KerasBackend(HostArrays):
+    """Binds Keras models. Its host arrays are NumPy's, or PyTorch's if Keras runs on that."""
 
     name = "keras"
 
@@ -143,7 +144,7 @@ class KerasParameters(AssignedParameters):
             old = _values(weight, None)
             new = staged[name]
             if name in origin:
-                new = _fp32(new) + share * (_fp32(_values(weight, rows)) - _fp32(origin[name]))
+                new = carried(_fp32(new), _fp32(_values(weight, rows)), _fp32(origin[name]), share)
             new = ops.cast(ops.convert_to_tensor(new), weight.dtype)
             if rows is not None:
                 corner = [rows.start] + [0] * (len(weight.shape) - 1)

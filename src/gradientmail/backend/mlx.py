@@ -1,25 +1,30 @@
-"""MLX models. The arithmetic is done by NumPy.
+"""MLX models, and rounds that are computed in MLX.
 
 MLX arrays are immutable: a model changes by getting new arrays. So a snapshot costs the training
 thread only a second reference, and writing a commit replaces each array in the module tree.
 
 Since version 0.31.2, MLX gives each thread its own streams. Only the thread that made a lazy array
 can evaluate it, and reading an array while another thread computes it is a race. Also, every thread
-that computes in MLX starts a worker thread that never ends. Therefore only the training thread
-computes in MLX. It evaluates arrays before it passes them to another thread, and the arrays that it
-receives are plain copies from the host.
+that computes in MLX starts a worker thread that never ends. Therefore only the training thread and
+the accelerators' one thread compute in MLX. Arrays that pass between threads are evaluated, or
+plain copies from the host.
 """
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import Any
+from contextlib import AbstractContextManager, suppress
+from typing import Any, override
 
 import numpy as np
 
+from gradientmail.arithmetic.accelerator import LEAST_ON_GPU, Accelerator
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.formulas import carried, carried_statistic, mixed
+from gradientmail.arithmetic.library import ArrayLibrary
+from gradientmail.arithmetic.numpy.arrays import Values
+from gradientmail.arithmetic.numpy.host import HOST_DEVICE
 from gradientmail.backend.base import Array, Parameters, trainable_changed
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.backend import HostArithmetic
-from gradientmail.backend.numpy.chunks import Values
+from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.state import Checksum, State, array_over, checksum_of, dtype_name
 from gradientmail.errors import MissingExtra
 from gradientmail.utils.schema import TensorSpec
@@ -37,10 +42,49 @@ type Path = tuple[Any, ...]
 """The keys and indices that lead from a model to one of its arrays."""
 
 
-class MlxBackend(HostArithmetic):
-    """Binds MLX modules, and does arithmetic in NumPy over buffers of host memory."""
+class MlxDevice(Accelerator):
+    """MLX's default device, on the calling thread's own stream."""
+
+    def __init__(self) -> None:
+        self._device = mx.default_device()
+        self.is_gpu = self._device.type == mx.gpu
+        self.name = "MLX's GPU" if self.is_gpu else "MLX's CPU"
+        self.least_size = LEAST_ON_GPU if self.is_gpu else 0
+        self.xp = ArrayLibrary(mx, {name: dtype for dtype, name in _DTYPES.items()})
+
+    @override
+    def scope(self) -> AbstractContextManager[object]:
+        return mx.stream(self._device)
+
+    @override
+    def put(self, buffer: memoryview, dtype: str) -> Array:
+        return mx.array(array_over(buffer, "uint8", (buffer.nbytes,))).view(self.xp.dtypes[dtype])
+
+    @override
+    def get(self, copies: Sequence[tuple[Array, memoryview]]) -> None:
+        arrays = [mx.contiguous(array).view(mx.uint8) for array, _ in copies]
+        mx.eval(arrays)
+        for array, (_, buffer) in zip(arrays, copies, strict=True):
+            HOST_DEVICE.get([(np.asarray(array), buffer)])
+
+    @override
+    def to_numpy(self, array: Array) -> Values:
+        mx.eval(array)
+        return np.array(array)
+
+
+class MlxBackend(NumpyBackend):
+    """Computes rounds in MLX. Its own models are MLX modules, and its host arrays are NumPy's."""
 
     name = "mlx"
+    device: MlxDevice
+
+    def __init__(self) -> None:
+        self.device = MlxDevice()
+
+    def default_device(self) -> Device:
+        """Return MLX's GPU. On a CPU, NumPy is faster."""
+        return self.device if self.device.is_gpu else HOST_DEVICE
 
     def bind(self, model: object) -> "MlxParameters":
         """The trainable float32, float16 and bfloat16 parameters of an ``mlx.nn.Module``.
@@ -187,10 +231,12 @@ class MlxParameters(Parameters):
 
     def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
         """Replace each parameter θ with ``mixing·θ + (1−mixing)·Θ``."""
-        old = {name: self._values(name) for name in staged}
-        if mixing:
-            staged = {name: _mixed(old[name], staged[name], mixing) for name in staged}
-        self._put(staged)
+        new = dict(staged)
+        for name, commit in staged.items():
+            theta = self._values(name)
+            if mixing:
+                new[name] = mixed(*_fp32(commit, theta), mixing=mixing).astype(theta.dtype)
+        self._put(new)
 
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
@@ -198,12 +244,10 @@ class MlxParameters(Parameters):
         """Replace each θ with ``Θ + share·(θ − origin)``. Buffers stay between Θ and θ."""
         new: dict[str, Any] = {}
         for name, commit in staged.items():
-            theta = self._values(name)
-            if name in self.averaged:
-                moved = _moved(commit, theta, origin[name], 1.0)
-                new[name] = mx.clip(moved, mx.minimum(commit, theta), mx.maximum(commit, theta))
-            else:
-                new[name] = _moved(commit, theta, origin[name], share)
+            arrays = _fp32(commit, self._values(name), origin[name])
+            is_buffer = name in self.averaged
+            moved = carried_statistic(mx, *arrays) if is_buffer else carried(*arrays, share=share)
+            new[name] = moved.astype(commit.dtype)
         self._put(new)
         return True
 
@@ -340,18 +384,8 @@ def _spec(name: str, array: Any) -> TensorSpec:
     return TensorSpec(name, dtype, tuple(array.shape))
 
 
-def _mixed(theta: Any, committed: Any, mixing: float) -> Any:
-    """``mixing·θ + (1−mixing)·Θ`` in fp32, cast to θ's dtype. It is exact where θ equals Θ."""
-    old = theta.astype(mx.float32)
-    new = committed.astype(mx.float32)
-    mean = mixing * old + (1.0 - mixing) * new
-    return mx.where(old == new, new, mean).astype(theta.dtype)
-
-
-def _moved(committed: Any, theta: Any, origin: Any, share: float) -> Any:
-    """``Θ + share·(θ − origin)`` in fp32, cast to θ's dtype."""
-    progress = theta.astype(mx.float32) - origin.astype(mx.float32)
-    return (committed.astype(mx.float32) + share * progress).astype(theta.dtype)
+def _fp32(*arrays: Array) -> list[Array]:
+    return [array.astype(mx.float32) for array in arrays]
 
 
 def _evaluate(arrays: list[Any]) -> None:

@@ -87,19 +87,12 @@ class _HostSlicing(Wrapper):
 
     def _read_into(self, arrays: Arrays, whole: HostTensors) -> None:
         for name, array in arrays.items():
-            spec = self._specs[name]
-            self._copy(spec, whole.view(spec), out=array)
+            array[...] = whole.view(self._specs[name])
 
     def _completed(self, arrays: Arrays) -> Arrays:
         """Stage whole tensors that hold ``arrays``, and the model's values in their other rows."""
         whole = self._blank(arrays)
         self._model.capture(whole.arrays)()
         for name, array in arrays.items():
-            spec = self._specs[name]
-            self._copy(spec, array, out=whole.view(spec))
+            whole.view(self._specs[name])[...] = array
         return self._model.stage(whole.arrays)
-
-    def _copy(self, spec: TensorSpec, source: Array, *, out: Array) -> None:
-        """Copy by subtracting zero, which is exact, since backends have no call for a copy."""
-        zeros = self._backend.array(memoryview(bytearray(spec.nbytes)), spec.dtype, spec.shape)
-        self._backend.subtract(source, zeros, out)

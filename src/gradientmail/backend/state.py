@@ -5,7 +5,8 @@ has changed, without a copy of those that it has not.
 """
 
 import zlib
-from collections.abc import Buffer, Mapping
+from collections.abc import Buffer, Callable, Mapping
+from functools import cache
 from typing import Any, NamedTuple
 
 from gradientmail.utils.schema import STATE_DTYPES
@@ -23,7 +24,29 @@ class Checksum(NamedTuple):
 
     dtype: str = ""
     shape: tuple[int, ...] = ()
-    bits: int = 0
+    bits: "int | LateBits" = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it can be compared without waiting for a device."""
+        return isinstance(self.bits, int) or self.bits.is_ready()
+
+
+class LateBits:
+    """The ``bits`` of a checksum that a device may still be computing. It stands for an int."""
+
+    def __init__(self, is_ready: Callable[[], bool], read: Callable[[], int]) -> None:
+        self.is_ready = is_ready
+        self._read = cache(read)
+
+    def __eq__(self, other: object) -> bool:
+        return other == self._read()
+
+    def __hash__(self) -> int:
+        return hash(self._read())
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        return int, (self._read(),)
 
 
 def dtype_name(dtype: object) -> str:

@@ -5,7 +5,7 @@ from typing import Any, override
 
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.constants import Constant
-from gradientmail.backend.state import Checksum, State
+from gradientmail.backend.state import Checksum, State, Values
 
 
 class Wrapper(Parameters):
@@ -26,6 +26,10 @@ class Wrapper(Parameters):
     @override
     def finish_steps(self) -> None:
         self._model.finish_steps()
+
+    @override
+    def use_free_memory(self) -> None:
+        self._model.use_free_memory()
 
     @override
     def release_model(self) -> None:
@@ -58,6 +62,10 @@ class Wrapper(Parameters):
     @override
     def read_state(self, names: Collection[str]) -> State:
         return self._model.read_state(names)
+
+    @override
+    def read_ahead(self, names: Collection[str]) -> Mapping[str, Callable[[], Values]]:
+        return self._model.read_ahead(names)
 
     @override
     def write_state(self, state: State) -> None:

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gradientmail.backend.compiler import arithmetic_line
+from gradientmail.arithmetic.numpy.compiler import arithmetic_line
 from gradientmail.commands.base import (
     FAULTY,
     FINE,

@@ -241,9 +241,10 @@ class Joiner:
 
     async def _download(self, run: Run, poller: RunPoller, observe: Observe) -> Context:
         """Download the latest parameters into the shared state. Runs on the background thread."""
-        arithmetic = self._backend.background()
+        chosen = self._settings.backend
+        device = self._backend.default_device() if chosen is None else chosen.device
         commit_reader = CommitReader(
-            run, self._exchange, self._payloads, arithmetic, self._executors.offload
+            run, self._exchange, self._payloads, device, self._executors.offload
         )
         anchors = await download_versions(
             commit_reader,
@@ -271,7 +272,7 @@ class Joiner:
                 replace(commit_reader, payloads=payloads, offload=offload), newest, self._emit
             ),
             backend=self._backend,
-            arithmetic=arithmetic,
+            device=device,
             clock=self._clock,
             offload=offload,
             emit=self._emit,

@@ -3,19 +3,20 @@
 from collections.abc import Iterable, Sequence
 from typing import Self, cast
 
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Array, Backend
 from gradientmail.core.algorithm.options import PublishedOptions
 from gradientmail.core.algorithm.precision import (
     QUANTIZED,
-    Encoded,
     delta_specs,
     outer_specs,
+    stored_tensors,
     update_specs,
 )
 from gradientmail.core.algorithm.schedule import Schedule
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.records import Manifest, RoundRecord
-from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.timing import Timing
 from gradientmail.errors import RunConfigMismatch, SchemaMismatch
 from gradientmail.utils.schema import Schema, TensorSpec, schema_differences, schema_digest
@@ -43,6 +44,23 @@ class Fragment:
         self.outer = PayloadLayout(outer_specs(specs, commit_dtype=dtype))
         self.is_quantized = algorithm.delta_dtype in QUANTIZED
         """Whether deltas have to be decoded."""
+        self._algorithm = algorithm
+
+    def theta_in(self, payload: Payload | PayloadBuffer) -> dict[str, Stored]:
+        """View the tensors of a payload of parameters."""
+        return stored_tensors(payload.data, self.specs)
+
+    def delta_in(self, payload: Payload | PayloadBuffer) -> dict[str, Stored]:
+        """View the tensors of a pseudo-gradient."""
+        return stored_tensors(payload.data, self.specs, self._algorithm.delta_dtype)
+
+    def update_in(self, payload: Payload | PayloadBuffer) -> dict[str, Stored]:
+        """View the tensors of a commit's update."""
+        return stored_tensors(payload.data, self.specs, self._algorithm.commit_dtype)
+
+    def outer_in(self, payload: Payload | PayloadBuffer) -> dict[str, Stored]:
+        """View the tensors of the outer state."""
+        return stored_tensors(payload.data, self.outer.specs)
 
 
 def fragments_of(
@@ -107,10 +125,6 @@ class Run:
     def of(cls, run: "Run") -> Self:
         """Return ``run`` as this subclass, which it must be."""
         return cast("Self", run)
-
-    def encoded(self, delta: Payload) -> Encoded:
-        """The tensors of a snapshot."""
-        return Encoded(delta.data, self.algorithm.delta_dtype)
 
     def tensors_of(self, names: Iterable[str]) -> set[str]:
         """Return the names that these tensors of the payloads have in the model."""

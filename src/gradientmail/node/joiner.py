@@ -5,7 +5,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol, cast, override
 
-from gradientmail.backend.base import Array, Backend, Parameters
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.core import joiner as core
@@ -16,7 +17,7 @@ from gradientmail.core.exchange import records as core_records
 from gradientmail.core.exchange.records import MANIFEST_LIMIT, Ref
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.learner.shared_state import rounds_held
-from gradientmail.core.run import Fragment, arrays_over
+from gradientmail.core.run import Fragment
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.facts import Observe
@@ -49,6 +50,7 @@ from gradientmail.features.pausing.gate import Gate
 from gradientmail.features.rate_limit.budget import RequestBudget
 from gradientmail.features.rate_limit.paced_mailbox import PacedMailbox
 from gradientmail.features.scratch.budget import Budget
+from gradientmail.features.scratch.device_memory import MemoryOpener
 from gradientmail.features.scratch.folder import open_scratch
 from gradientmail.features.timing.costs import costs_of
 from gradientmail.mailbox.base import Mailbox
@@ -69,6 +71,7 @@ from gradientmail.node.run import Run, matching_run
 from gradientmail.node.running_node import RunningNode
 from gradientmail.node.settings import Settings
 from gradientmail.node.shared_state import SharedState
+from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 
@@ -242,8 +245,11 @@ class Joiner(core.Joiner):
             return
         threads = self._settings.threads or 1
         costs = costs_of(fragments, algorithm)
+        budget = Budget.of_run(
+            costs, threads, self._pool.footprint, ranks=self._settings.local_ranks
+        )
         opening = open_scratch(
-            Budget.of_run(costs, threads, self._pool.footprint, ranks=self._settings.local_ranks),
+            replace(budget, is_pinned=self._pool is not HOST),
             self._settings.scratch,
             memory=self._pool.take,
             gives_way=lambda: self._shared_state.is_copying,
@@ -297,11 +303,12 @@ class Joiner(core.Joiner):
         asked = self._wanted or DiLoCo.auto()
         kind = asked.fine_tuning
         if kind is None and asked.automatic is not None:
-            arrays: dict[TensorSpec, Array] = {}
+            tensors: dict[TensorSpec, Stored] = {}
             for fragment, buffer in zip(fragments, buffers, strict=True):
-                by_name = arrays_over(self._backend, buffer, fragment.theta)
-                arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
-            kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
+                by_name = fragment.theta_in(PayloadBuffer(buffer, fragment.theta))
+                tensors |= {spec: by_name[spec.name] for spec in fragment.specs}
+            device = self._backend.default_device()
+            kind = is_fine_tuning(device, tensors, parameters.frozen_weights())
         counting = self._request.counting
         job = JobKind(bool(kind), counting.shares_steps, counting.optimizer, counting.total)
         algorithm = options_for(parameters, asked, job)
@@ -460,6 +467,8 @@ class Joiner(core.Joiner):
             loader=plugins.loader,
             poll_interval=self._settings.shortest_poll,
         )
+        if self._settings.stage_on_device:
+            learner.hooks.listeners.append(MemoryOpener(parameters))
         checkpoint = Checkpoint(run, learner, shared_state.anchors, parameters, self._backend)
         return RunningNode(
             syncer,

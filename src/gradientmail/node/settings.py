@@ -99,7 +99,7 @@ class Settings(core.Settings):
     compressed: Annotated[bool, Argument(_is_compressed, "compression")] = False
     quick_poll: Annotated[float | None, Argument(_quick_poll, "poll_interval")] = None
     stop_timeout: Annotated[float | None, Argument(_optional(seconds_of))] = None
-    merge_backend: Annotated[Backend | None, Argument(_optional_backend, "backend")] = None
+    backend: Annotated[Backend | None, Argument(_optional_backend)] = None
     carry: Annotated[float | None, Argument(_optional(share_of))] = None
     scratch: Annotated[Where, Argument(scratch_of)] = None
     threads: Annotated[int | None, Argument(_optional(count_of))] = None

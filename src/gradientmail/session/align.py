@@ -138,7 +138,7 @@ def _load(
         progress = CommitLog(exchange, len(run.fragments))
         store.call(progress.find_end())
         payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
-        commit_reader = CommitReader(run, exchange, payloads, backend.background(), store.hash)
+        commit_reader = CommitReader(run, exchange, payloads, backend.default_device(), store.hash)
         sliced = taking_slices(parameters, backend, run.specs)
 
         def write(arrays: Mapping[str, Array]) -> None:

@@ -233,8 +233,6 @@ class MainWorker(Worker):
             backend, self.parameters = leader.bind()
         if arguments.binding.buffers is None and is_for_published_nodes(arguments):
             self.parameters.select(())
-        if not settings.stage_on_device:
-            self.parameters.spare_device()
         self.identity |= self.parameters.identity
         thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
         emit_here: Callback = emit if leader is None else leader.parameters.emit

@@ -27,8 +27,7 @@ def settings_for(options: Mapping[str, object], leader: "Leader | None") -> Sett
         if options["learner_id"] is None:
             options = {**options, "learner_id": members.learner_id}
     settings = Settings.from_arguments(options)
-    has_own_threads = settings.merge_backend is not None and settings.merge_backend.has_threads
-    threads = settings.threads or (1 if has_own_threads else spare_cores(cores(), local_ranks))
+    threads = settings.threads or spare_cores(cores(), local_ranks)
     return replace(settings, processes=tuple(processes), threads=threads, local_ranks=local_ranks)
 
 

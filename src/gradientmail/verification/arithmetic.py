@@ -1,6 +1,6 @@
-"""Recomputes a commit with any backend, and compares the result with the stored one.
+"""Recomputes a commit on any device, and compares the result with the stored one.
 
-The last bits depend on the backend and on the order of contributions, so tensors are compared by
+The last bits depend on the device and on the order of contributions, so tensors are compared by
 the norm of their difference. The global weights (``theta``) must follow exactly from their master
 weights or their update, so they are compared byte by byte.
 """
@@ -10,20 +10,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import (
+    Combination,
+    clamp,
+    convert,
+    squares_of_each,
+    sum_of_squares,
+)
+from gradientmail.arithmetic.stored import Stored, blank
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
-from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
+from gradientmail.core.algorithm.outer import (
+    FragmentState,
+    OuterStep,
+    Transition,
+    apply_update,
+    write_clamped_update,
+)
 from gradientmail.core.algorithm.precision import (
     LARGEST,
-    encode_tensors,
-    format_of,
-    fp32_array,
     largest,
-    update_specs,
 )
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.run import Fragment, arrays_over, payload_arrays
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.merging.buffers import MeanStep, step_of
 from gradientmail.features.merging.rate_factor import LARGEST as LARGEST_GAIN
@@ -55,10 +66,10 @@ class Merged(NamedTuple):
 class Arithmetic:
     """Recomputes the merge and the outer step of a run's commits, to check the stored results."""
 
-    def __init__(self, run: Run, backend: Backend) -> None:
-        """``backend`` need not be the one that the commits were made with."""
+    def __init__(self, run: Run, device: Device) -> None:
+        """``device`` need not be the one that the commits were made with."""
         self._run = run
-        self._backend = backend
+        self._device = device
         options = run.algorithm
         lr = max(options.outer_lr, 1.0 if options.momentum_warmup else 0.0)
         gain = LARGEST_GAIN if options.rate_factor == MEASURED else 1.0
@@ -71,7 +82,7 @@ class Arithmetic:
         """Measure one contribution for ``merged``. Describe what is wrong with it."""
         run = self._run
         fragment = run.fragments[run.schedule.fragment(record.round)]
-        delta.squares = run.encoded(delta).squares(self._backend, fragment.specs)
+        delta.squares = squares_of_each(self._device, fragment.delta_in(delta), fragment.specs)
         is_finite = all(map(math.isfinite, delta.squares.values()))
         if not (run.weight(part.tokens, part.steps) > 0 and is_finite):
             return "has no weight or is not finite"
@@ -93,17 +104,18 @@ class Arithmetic:
         """The merge of the ``deltas`` that a record lists. Without ``old``, use only its cosine."""
         run = self._run
         tensors: dict[str, Combination] = {}
+        fragment = run.fragments[run.schedule.fragment(record.round)]
         merge = run.merge(
-            self._backend,
+            self._device,
+            fragment,
             zip(record.participants, deltas, strict=True),
             memory,
             facts_of(record),
-            theta=old.arrays(self._backend).theta if old else {},
+            theta=fragment.theta_in(old.theta) if old else {},
         )
         if old is None:  # the cosine is the same under every rule
             merge = replace(merge, rule=WeightedMean())
-        specs = run.fragments[run.schedule.fragment(record.round)].specs
-        products = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+        products = merge.run(fragment.specs, lambda spec, delta: tensors.update({spec.name: delta}))
         return Merged(tensors, merge.cosine(products), final)
 
     def step_faults(
@@ -114,18 +126,14 @@ class Arithmetic:
         A published aggregator moves every buffer from its master. That result is accepted.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        before = old.arrays(self._backend)
-        after = new.arrays(self._backend)
-        update: dict[str, Array] = {}
-        if fragment.update is not None:
-            _, update = self._blank(fragment.update)
-        _, theta = self._blank(fragment.theta)
-        _, outer = self._blank(fragment.outer)
-        expected = FragmentState(theta, outer)
+        before = old.tensors(fragment)
+        after = new.tensors(fragment)
+        update = fragment.update_in(_blank(fragment.update)) if fragment.update else {}
+        expected = _blank_state(fragment)
         change = Transition(before, merged.tensors, expected, update, merged.final)
 
         def recompute(step: OuterStep, spec: TensorSpec) -> str | None:
-            step(self._backend, [spec], change, memory)
+            step(self._device, spec, change)
             return self._mismatch(spec, before, after, expected, MERGE_TOLERANCE)
 
         for step, spec in self._steps(fragment, record):
@@ -138,10 +146,6 @@ class Arithmetic:
                     continue
             if mismatch:
                 yield f"{spec.name}: {mismatch} from the outer step on the listed deltas"
-
-    def _blank(self, layout: PayloadLayout) -> tuple[memoryview, dict[str, Array]]:
-        buffer = layout.blank(memory)
-        return buffer, arrays_over(self._backend, buffer, layout)
 
     def _steps(self, fragment: Fragment, record: RoundRecord) -> list[tuple[OuterStep, TensorSpec]]:
         trained = self._run.outer_step(facts_of(record), record.momentum)
@@ -158,38 +162,31 @@ class Arithmetic:
         to the new one. Two cases cannot be checked: a final round, which leaves the momentum
         unchanged, and a tensor that was clamped to fp32's range.
         """
-        backend = self._backend
         run = self._run
         fragment = run.fragments[run.schedule.fragment(record.round)]
-        before = old.arrays(backend)
-        after = new.arrays(backend)
+        before = old.tensors(fragment)
+        after = new.tensors(fragment)
         facts = facts_of(record)
-        beta = run.momentum(backend, fragment, facts, before, record.participants)
+        beta = run.momentum(self._device, fragment, facts, before, record.participants)
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose pseudo-gradients were zero
         for outer, spec in self._steps(fragment, record):
-            new_momentum = after.momentum(spec.name)
+            new_momentum = after.outer[f"momentum.{spec.name}"]
             old_momentum = before.momentum(spec.name)
             results = (new_momentum, after.master(spec.name))
-            if any(self._may_be_clamped(spec, result) for result in results):
+            if any(map(self._may_be_clamped, results)):
                 continue
             delta = [(1.0, new_momentum)]
             if old_momentum is not None:
                 delta.append((-outer.momentum, old_momentum))
-            momentum = fp32_array(backend, spec, memory)
-            master = fp32_array(backend, spec, memory)
-            expected = FragmentState({spec.name: master}, {f"momentum.{spec.name}": momentum})
-            backend.nesterov(
-                delta,
-                old_momentum,
-                before.master(spec.name),
-                beta=outer.momentum,
-                lr=outer.lr,
-                new_momentum=momentum,
-                new_master=master,
-            )
+            plain = OuterStep(outer.lr, outer.momentum, commit_dtype=None)
+            as_master = TensorSpec(spec.name, "F32", spec.shape)
+            momentum = {f"momentum.{spec.name}": blank(spec.count, memory)}
+            expected = FragmentState({spec.name: blank(spec.count, memory)}, momentum)
+            change = Transition(before, {spec.name: delta}, expected, {}, final=False)
+            plain(self._device, as_master, change)
             mismatch = self._mismatch(spec, before, after, expected, ROUNDING_TOLERANCE)
             if mismatch is not None:
                 yield f"{spec.name}: {mismatch} from the step that the momentum implies"
@@ -197,17 +194,19 @@ class Arithmetic:
     def _has_same_momentum(
         self, before: FragmentState, after: FragmentState, spec: TensorSpec
     ) -> bool:
-        new_momentum = after.momentum(spec.name)
+        new_momentum = after.outer[f"momentum.{spec.name}"]
         old_momentum = before.momentum(spec.name)
         if old_momentum is None:
-            return self._backend.sum_of_squares(new_momentum) == 0.0
-        return self._distance(spec, new_momentum, old_momentum) == 0.0
+            return self._norm(new_momentum) == 0.0
+        return self._distance(new_momentum, old_momentum) == 0.0
 
-    def _may_be_clamped(self, spec: TensorSpec, x: Array) -> bool:
-        """Whether the F32 array ``x`` has a value at fp32's limit, and so may have been clamped."""
-        enlarged = fp32_array(self._backend, spec, memory)
-        self._backend.combine(((OVERFLOW_FACTOR, x),), enlarged)
-        return not self._backend.is_finite(enlarged)
+    def _may_be_clamped(self, x: Stored) -> bool:
+        """Whether the F32 tensor ``x`` has a value at fp32's limit, so it may have been clamped."""
+
+        def fits(chunk: Chunk) -> bool:
+            return chunk.is_finite(chunk.read(x) * OVERFLOW_FACTOR)
+
+        return not all(each_chunk(self._device, fits, x.size))
 
     def _mismatch(
         self,
@@ -222,8 +221,8 @@ class Arithmetic:
         Tensors whose norms overflow are not compared.
         """
         name = spec.name
-        new_momentum = after.momentum(name)
-        expected_momentum = expected.momentum(name)
+        new_momentum = after.outer[f"momentum.{name}"]
+        expected_momentum = expected.outer[f"momentum.{name}"]
         old_momentum = before.momentum(name)
         momentum_norms = (
             self._norm(new_momentum) + self._norm(expected_momentum) + self._norm(old_momentum)
@@ -237,31 +236,35 @@ class Arithmetic:
             ("master", after.master(name), expected.master(name), master_tolerance),
         )
         for what, found, wanted, allowed in checks:
-            distance = self._distance(spec, found, wanted)
+            distance = self._distance(found, wanted)
             if math.isfinite(allowed) and not distance <= allowed:
                 return f"{what} differs by {distance:.3g} (rounding allows {allowed:.3g})"
         return None
 
-    def _norm(self, x: Array | None) -> float:
-        return 0.0 if x is None else math.sqrt(self._backend.sum_of_squares(x))
+    def _norm(self, x: Stored | None) -> float:
+        return 0.0 if x is None else math.sqrt(sum_of_squares(self._device, x))
 
-    def _distance(self, spec: TensorSpec, x: Array, y: Array) -> float:
-        difference = fp32_array(self._backend, spec, memory)
-        self._backend.subtract(x, y, difference)
-        return self._norm(difference)
+    def _distance(self, x: Stored, y: Stored) -> float:
+        def squares(chunk: Chunk) -> float:
+            difference = chunk.read(x) - chunk.read(y)
+            return chunk.dot(difference, difference)
+
+        return math.sqrt(sum(each_chunk(self._device, squares, x.size)))
 
     # Payloads that must match byte for byte
 
     def updated(self, record: RoundRecord, old: Payload, update: Payload) -> Payload:
         """The parameters that the record's ``update`` makes of ``old``."""
-        backend = self._backend
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
-        buffer, theta = self._blank(fragment.theta)
-        before = payload_arrays(backend, old)
-        arrays = payload_arrays(backend, update)
-        dtype = self._run.algorithm.commit_dtype
-        apply_update(backend, fragment.specs, before, arrays, dtype, theta, memory)
+        buffer = self._updated(fragment, old, update).buffer
         return Payload(record.theta, buffer, fragment.theta.slots)
+
+    def _updated(self, fragment: Fragment, old: Payload, update: Payload) -> PayloadBuffer:
+        new = _blank(fragment.theta)
+        theta = fragment.theta_in(old)
+        out = fragment.theta_in(new)
+        apply_update(self._device, fragment.specs, theta, fragment.update_in(update), out)
+        return new
 
     def theta_faults(
         self,
@@ -276,30 +279,26 @@ class Arithmetic:
         Without an ``update``, it must be the rounded master. With one, it must be the old theta
         plus the update. ``digest`` is the record's ``theta_digest``.
         """
-        backend = self._backend
-        buffer, theta = self._blank(fragment.theta)
         if update is None:
-            outer = new.arrays(backend)
-            for spec in fragment.specs:
-                backend.encode(outer.master(spec.name), spec.dtype, theta[spec.name], None)
+            expected = _blank(fragment.theta)
+            outer = new.tensors(fragment)
+            for name, tensor in fragment.theta_in(expected).items():
+                convert(self._device, outer.master(name), tensor)
         elif old is not None:
-            dtype = self._run.algorithm.commit_dtype
-            arrays = payload_arrays(backend, update)
-            before = payload_arrays(backend, old.theta)
-            apply_update(backend, fragment.specs, before, arrays, dtype, theta, memory)
+            expected = self._updated(fragment, old.theta, update)
             yield from self._update_faults(fragment, old, new, update)
         else:  # without the old theta, only the digest can be checked
             if sha256_hex(new.theta.buffer) != digest:
                 yield "the recorded digest does not match theta"
             return
-        found = payload_arrays(backend, new.theta)
-        for spec in fragment.specs:  # clamp the tensors that the aggregator has clamped
-            if not backend.is_finite(theta[spec.name]) and backend.is_finite(found[spec.name]):
-                backend.clamp(theta[spec.name], LARGEST[spec.dtype])
-        if update is not None and sha256_hex(buffer) != digest:
+        found = fragment.theta_in(new.theta)
+        for name, tensor in fragment.theta_in(expected).items():  # clamp as the aggregator has
+            if not math.isfinite(self._norm(tensor)) and math.isfinite(self._norm(found[name])):
+                clamp(self._device, tensor, LARGEST[tensor.dtype])
+        if update is not None and sha256_hex(expected.buffer) != digest:
             yield "the update does not lead to the theta whose digest is recorded"
-        for name, slot in fragment.theta.slots.items():
-            if new.theta.data(name) != buffer[slot.start : slot.stop]:
+        for name in fragment.theta.slots:
+            if new.theta.data(name) != expected.data(name):
                 yield f"{name}: theta is not what {'the update' if update else 'its master'} gives"
 
     def _update_faults(
@@ -309,25 +308,24 @@ class Arithmetic:
 
         That difference is rounded once, and may be clamped.
         """
-        dtype = self._run.algorithm.commit_dtype
-        assert dtype is not None  # noqa: S101
-        before = old.arrays(self._backend)
-        after = new.arrays(self._backend)
-        for spec in fragment.specs:
-            difference = fp32_array(self._backend, spec, memory)
-            self._backend.subtract(after.master(spec.name), before.theta[spec.name], difference)
-            for limit in (LARGEST["F32"], largest(format_of(spec, dtype))):
-                self._backend.clamp(difference, limit)
-                if self._is_encoded(spec, difference, dtype, update):
+        assert fragment.update is not None  # noqa: S101
+        before = fragment.theta_in(old.theta)
+        after = new.tensors(fragment)
+        expected = fragment.update_in(_blank(fragment.update))
+        for name, found in fragment.update_in(update).items():
+            for limit in (LARGEST["F32"], largest(found.dtype)):
+                master = after.master(name)
+                write_clamped_update(self._device, master, before[name], expected[name], limit)
+                if found == expected[name]:
                     break
             else:
-                yield f"{spec.name}: the update does not lead to the master"
+                yield f"{name}: the update does not lead to the master"
 
-    def _is_encoded(self, spec: TensorSpec, difference: Array, dtype: str, update: Payload) -> bool:
-        layout = PayloadLayout(update_specs([spec], dtype))
-        buffer, out = self._blank(layout)
-        encode_tensors(self._backend, {spec.name: difference}, [spec], dtype, out)
-        return all(
-            update.data(name) == buffer[slot.start : slot.stop]
-            for name, slot in layout.slots.items()
-        )
+
+def _blank(layout: PayloadLayout) -> PayloadBuffer:
+    return PayloadBuffer(layout.blank(memory), layout)
+
+
+def _blank_state(fragment: Fragment) -> FragmentState:
+    theta = fragment.theta_in(_blank(fragment.theta))
+    return FragmentState(theta, fragment.outer_in(_blank(fragment.outer)))

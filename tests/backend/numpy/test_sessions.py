@@ -1,5 +1,6 @@
 """Sessions over dicts of NumPy arrays, and rounds closed with NumPy for models of PyTorch."""
 
+import copy
 import json
 import subprocess
 import sys
@@ -18,7 +19,6 @@ from tests.session.models import QUICK, Events, no_threads_left, together
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend import Backend, NumpyBackend, TorchBackend
-from gradientmail.backend.base import Combination
 
 SHAPES = {"a.weight": (8, 4), "b.bias": (3,), "embed.weight": (5, 6), "scale": ()}
 NUMPY = {"float32": np.float32, "bfloat16": ml_dtypes.bfloat16}
@@ -66,27 +66,18 @@ def contents(model: object) -> dict[str, bytes]:
     return {name: x.numpy().tobytes() for name, x in found.items()}
 
 
-class Merging(NumpyBackend):
-    """Counts the outer steps that it is asked for."""
+def counting(backend: Backend) -> Backend:
+    """Give ``backend`` a device that counts the chunks that it is asked for, in ``chunks``."""
+    device = backend.device = copy.copy(backend.device)
+    run = device.run
+    backend.chunks = 0
 
-    def __init__(self) -> None:
-        self.steps = 0
+    def counted(*arguments: Any, **options: Any) -> Any:
+        backend.chunks += 1
+        return run(*arguments, **options)
 
-    def nesterov(self, delta: Combination, momentum: Any, master: Any, **options: Any) -> bool:
-        self.steps += 1
-        return super().nesterov(delta, momentum, master, **options)
-
-
-class TorchMerging(TorchBackend):
-    """The same with PyTorch."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.steps = 0
-
-    def nesterov(self, delta: Combination, momentum: Any, master: Any, **options: Any) -> bool:
-        self.steps += 1
-        return super().nesterov(delta, momentum, master, **options)
+    device.run = counted
+    return backend
 
 
 def life(
@@ -144,8 +135,8 @@ def test_nodes_agree_whatever_closes_their_rounds(
         "torch by numpy": (module, module),
         "arrays by torch": (arrays, arrays),
     }[kinds]
-    kind = {"torch by numpy": Merging, "arrays by torch": TorchMerging}.get(kinds)
-    merging = [kind() if kind else None for _ in range(2)]
+    kind = {"torch by numpy": NumpyBackend, "arrays by torch": TorchBackend}.get(kinds)
+    merging = [counting(kind()) if kind else None for _ in range(2)]
     models = [make_model(number, dtype) for number, make_model in enumerate(make)]
     seen = [Events(), Events()]
     joined = threading.Barrier(2, timeout=90).wait
@@ -172,7 +163,7 @@ def test_nodes_agree_whatever_closes_their_rounds(
     assert len(records) >= 9
     assert sum(len(record["participants"]) == 2 for record in records) >= 4
     if merging[0] is not None and merging[1] is not None:
-        assert merging[0].steps + merging[1].steps >= len(records) * len(SHAPES) // 2
+        assert merging[0].chunks + merging[1].chunks >= len(records) * len(SHAPES) // 2
     fresh = [module(7, dtype), arrays(8, dtype)]
     for model in fresh:
         assert gm.align(model, mailbox=gm.FilesystemMailbox(tmp_path)) == len(records) - 1

@@ -1,389 +1,150 @@
-"""The order of copies to and from a CUDA device, on a device that only keeps a log.
+"""Copies to and from a CUDA device whose streams run as late as they may."""
 
-Its streams run nothing by themselves: what is queued on a stream runs when somebody waits for it,
-as late as a real device might. A copy that is not ordered by events then reads what came after.
-"""
-
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import Any
+import gc
+import weakref
 
 import pytest
 import torch
+from tests.backend.late_gpu import DEVICE, simulated_late
 
+from gradientmail.backend import TorchBackend
+from gradientmail.backend.torch import cuda_copies
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
-from gradientmail.backend.torch.model import TorchParameters
+
+with_and_without_room = pytest.mark.parametrize("has_room", [True, False])
 
 
-class OutOfMemoryError(RuntimeError):
-    """As torch.cuda's."""
+@pytest.fixture
+def gpu():
+    with simulated_late() as gpu:
+        gpu.default_stream.mark()  # it is busy, and stays so until something waits for it
+        yield gpu
+        gc.collect()  # what waits for the device when it is freed must do so here
 
 
-@dataclass
-class FakeStream:
-    queue: list[Callable[[], None]] = field(default_factory=list)
-
-    def run(self) -> None:
-        while self.queue:
-            self.queue.pop(0)()
-
-    def wait_stream(self, other: "FakeStream") -> None:
-        event = Event()
-        event.record(other)
-        self.wait_event(event)
-
-    def wait_event(self, event: "Event") -> None:
-        self.queue.append(event.reach)
+def copies_with(*, has_room):
+    copies = DeviceCopies(DEVICE)
+    copies.room.is_open = has_room
+    copies.room.look()
+    return copies
 
 
-class Event:
-    """As torch's, one that was never recorded is done."""
-
-    def __init__(self, cuda: "Cuda | None" = None) -> None:
-        self.cuda = cuda
-        self.stream: FakeStream | None = None
-        self.done = True
-
-    def record(self, stream: FakeStream) -> None:
-        self.stream = stream
-        self.done = False
-        stream.queue.append(self._finish)
-
-    def _finish(self) -> None:
-        self.done = True
-
-    def query(self) -> bool:
-        return self.done
-
-    def synchronize(self) -> None:
-        assert self.cuda is not None
-        assert self.cuda.device_now == DEVICE, "would give another device a context"
-        self.reach()
-
-    def reach(self) -> None:
-        while not self.done:
-            assert self.stream is not None
-            assert self.stream.queue, "waits for an event that nothing will reach"
-            self.stream.queue.pop(0)()
+def on_gpu(values):
+    return torch.tensor(values).to(DEVICE, non_blocking=True)
 
 
-DEVICE = "cuda:1"
-"""Not the one that a thread begins with."""
+def bound(gpu, values, *, has_room=True):
+    model = torch.nn.ParameterDict({"w": torch.tensor(values).to(DEVICE)})
+    gpu.default_stream.mark()
+    parameters = TorchBackend().bind(model)
+    if has_room:
+        parameters.use_free_memory()
+    return model["w"].data, parameters
 
 
-class Cuda:
-    """What ``DeviceCopies`` needs of ``torch.cuda``."""
-
-    OutOfMemoryError = OutOfMemoryError
-
-    def __init__(self, *, full: bool = False) -> None:
-        self.training = FakeStream()
-        self.current = self.training
-        self.device_now: object = "cuda:0"
-        self.full = full
-        self.streams: list[FakeStream] = []
-        self.made: list[DeviceTensor] = []
-
-    def Event(self, *, blocking: bool) -> Event:
-        assert blocking, "would keep a processor busy while it waits"
-        return Event(self)
-
-    @contextmanager
-    def device(self, device: object) -> Iterator[None]:
-        before = self.device_now
-        self.device_now = str(device)
-        try:
-            yield
-        finally:
-            self.device_now = before
-
-    def Stream(self, _device: object) -> FakeStream:
-        self.streams.append(FakeStream())
-        return self.streams[-1]
-
-    def queue_copy(self, source: torch.Tensor, target: torch.Tensor) -> None:
-        def copy() -> None:
-            target.copy_(source)
-
-        self.current.queue.append(copy)
-
-    def current_stream(self, _device: object) -> FakeStream:
-        return self.current
-
-    @contextmanager
-    def stream(self, stream: FakeStream) -> Iterator[None]:
-        assert self.device_now == DEVICE, "would set another device when it ends"
-        before = self.current
-        self.current = stream
-        try:
-            yield
-        finally:
-            self.current = before
+@with_and_without_room
+def test_a_download_has_the_values_between_two_steps(gpu, has_room):
+    copies = copies_with(has_room=has_room)
+    parameter = on_gpu([0.0] * 3)
+    hosts = [torch.full((3,), torch.nan) for _ in range(2)]
+    waits = []
+    for host in hosts:
+        parameter.add_(1)
+        waits.append(copies.download([parameter], [host]))
+    parameter.add_(1)
+    assert gpu.waits == []
+    assert parameter.cpu().tolist() == [3.0] * 3
+    for wait in reversed(waits):
+        wait()
+    assert [host.tolist() for host in hosts] == [[1.0] * 3, [2.0] * 3]
 
 
-@dataclass(frozen=True)
-class Device:
-    type: str = "cuda"
-    index: int = 1
-
-    def __str__(self) -> str:
-        return f"{self.type}:{self.index}"
-
-
-class DeviceTensor:
-    """A tensor whose operations are queued on the current stream."""
-
-    device = Device()
-
-    def __init__(self, cuda: Cuda, values: torch.Tensor) -> None:
-        self.cuda = cuda
-        self.values = values
-        self.shape = values.shape
-        self.dtype = values.dtype
-        self.used_on: list[FakeStream] = []
-
-    def new_empty(self, shape: torch.Size) -> "DeviceTensor":
-        if self.cuda.full:
-            raise OutOfMemoryError
-        self.cuda.made.append(DeviceTensor(self.cuda, torch.full(shape, torch.nan)))
-        return self.cuda.made[-1]
-
-    def copy_(self, source: "DeviceTensor | HostTensor") -> "DeviceTensor":
-        self.cuda.queue_copy(source.values, self.values)
-        return self
-
-    def lerp_(self, source: "DeviceTensor", weight: float) -> None:
-        assert isinstance(source, DeviceTensor), "of one device alone"
-
-        def mix() -> None:
-            self.values.lerp_(source.values, weight)
-
-        self.cuda.current.queue.append(mix)
-
-    def to(self, _device: object) -> "DeviceTensor":
-        return self
-
-    def record_stream(self, stream: FakeStream) -> None:
-        self.used_on.append(stream)
+def test_host_memory_is_held_until_its_copy_is_done(gpu):
+    copies = copies_with(has_room=True)
+    host = torch.zeros(3)
+    held = weakref.ref(host)
+    copies.download([on_gpu([1.0] * 3)], [host])
+    del host
+    assert held() is not None
+    copies.download([on_gpu([1.0] * 3)], [torch.zeros(3)])()
+    assert held() is None
 
 
-class HostTensor:
-    """Pinned host memory, of which no CUDA stream takes note."""
+class Interrupting:
+    """A host array at whose copy Ctrl-C comes."""
 
-    device = Device("cpu", 0)
-
-    def __init__(self, cuda: Cuda, values: torch.Tensor) -> None:
-        self.cuda = cuda
-        self.values = values
-        self.shape = values.shape
-        self.dtype = values.dtype
-
-    def copy_(self, source: DeviceTensor, *, non_blocking: bool) -> None:
-        assert non_blocking
-        self.cuda.queue_copy(source.values, self.values)
-
-    def to(self, _device: object, *, non_blocking: bool = False) -> DeviceTensor:
-        if non_blocking and self.cuda.full:
-            raise OutOfMemoryError
-        found = DeviceTensor(self.cuda, torch.full(self.shape, torch.nan))
-        self.cuda.queue_copy(self.values, found.values)
-        return found
-
-
-def train_step(cuda: Cuda, parameter: DeviceTensor) -> None:
-    """Queue a write to a parameter on the training's stream."""
-
-    def step() -> None:
-        parameter.values += 1.0
-
-    cuda.training.queue.append(step)
-
-
-@pytest.mark.parametrize("full", [False, True], ids=["clones", "no memory"])
-def test_a_download_has_the_values_between_two_steps(full: bool) -> None:
-    cuda = Cuda(full=full)
-    copies = DeviceCopies(cuda, DEVICE)
-    parameter = DeviceTensor(cuda, torch.zeros(3))
-    hosts = [HostTensor(cuda, torch.full((3,), torch.nan)) for _ in range(2)]
-    train_step(cuda, parameter)
-    first = copies.download([parameter], hosts[:1])
-    train_step(cuda, parameter)
-    second = copies.download([parameter], hosts[1:])
-    train_step(cuda, parameter)
-    assert parameter.values.tolist() == [0.0] * 3, "nothing has waited for the device"
-    cuda.training.run()
-    assert parameter.values.tolist() == [3.0] * 3
-    second()
-    first()
-    assert [host.values.tolist() for host in hosts] == [[1.0] * 3, [2.0] * 3]
-
-
-def test_download_waited_for_before_the_training_runs_on() -> None:
-    cuda = Cuda()
-    parameter = DeviceTensor(cuda, torch.ones(3))
-    host = HostTensor(cuda, torch.zeros(3))
-    wait = DeviceCopies(cuda, DEVICE).download([parameter], [host])
-    train_step(cuda, parameter)
-    wait()
-    wait()
-    assert host.values.tolist() == [1.0] * 3
-
-
-def test_host_memory_is_held_until_its_copy_is_done() -> None:
-    cuda = Cuda()
-    copies = DeviceCopies(cuda, DEVICE)
-    parameter = DeviceTensor(cuda, torch.ones(3))
-
-    def held() -> int:
-        return len(copies._under_way)
-
-    hosts = [HostTensor(cuda, torch.zeros(3)) for _ in range(3)]
-    waits = [copies.download([parameter], [host]) for host in hosts]
-    assert held() == 3
-    waits[1]()
-    assert held() == 2, "what is complete is let go of at once, by who waited for it"
-    copies.download([parameter], [HostTensor(cuda, torch.zeros(3))])
-    assert held() == 2, "and by the next copy, where nobody did"
-
-
-class Interrupting(HostTensor):
-    """Ctrl-C comes when its copy begins."""
-
-    def copy_(self, source: DeviceTensor, *, non_blocking: bool) -> None:
+    def copy_(self, *_, **__):
         raise KeyboardInterrupt
 
 
-def test_an_interrupt_between_two_copies_frees_no_memory_that_is_being_copied() -> None:
-    cuda = Cuda()
-    copies = DeviceCopies(cuda, DEVICE)
-    parameters = [DeviceTensor(cuda, torch.ones(3)) for _ in range(2)]
-    hosts = [HostTensor(cuda, torch.zeros(3)), Interrupting(cuda, torch.zeros(3))]
+@with_and_without_room
+def test_after_an_interrupt_the_next_step_still_follows_the_copies(gpu, has_room):
+    copies = copies_with(has_room=has_room)
+    parameters = [on_gpu([1.0] * 3) for _ in range(2)]
+    host = torch.zeros(3)
     with pytest.raises(KeyboardInterrupt):
-        copies.download(parameters, hosts)
-    assert cuda.current is cuda.training
-    assert [clone.used_on for clone in cuda.made] == [[cuda.streams[0]]] * 2
-    host = HostTensor(cuda, torch.zeros(3))
-    wait = copies.download(parameters[:1], [host])
-    assert list(copies._under_way.values()) == [hosts, [host]]
-    wait()
-    copies.download(parameters[:1], [host])
-    assert list(copies._under_way.values()) == [[host]]
+        copies.download(parameters, [host, Interrupting()])
+    assert gpu.current_stream() is gpu.default_stream
+    parameters[0].add_(1).cpu()
+    del copies
+    gc.collect()
+    assert host.tolist() == [1.0] * 3
 
 
-def test_upload_is_complete_and_on_its_own_stream() -> None:
-    cuda = Cuda()
-    copies = DeviceCopies(cuda, DEVICE)
-    train_step(cuda, DeviceTensor(cuda, torch.zeros(3)))
-    staged = copies.upload([HostTensor(cuda, torch.full((3,), 5.0))])
-    assert staged[0].values.tolist() == [5.0] * 3
-    assert len(cuda.training.queue) == 1, "the training's stream was left alone"
-    copies.use(staged)
-    assert staged[0].used_on == [cuda.training]
+def test_uploads_take_at_most_their_budget_until_the_training_has_read_them(gpu, monkeypatch):
+    monkeypatch.setattr(cuda_copies, "UPLOADED_BYTES", 100)
+    copies = copies_with(has_room=True)
+
+    def upload():
+        return copies.upload([torch.full((size,), 5.0) for size in (15, 15, 5)])
+
+    first = upload()
+    assert [tensor.is_cuda for tensor in first] == [True, False, True]
+    assert gpu.default_stream.queue, "the training's stream was left alone"
+    copies.keep_until_read(first)
+    del first
+    assert [tensor.is_cuda for tensor in upload()] == [False, False, True]
+    gpu.synchronize()
+    assert [tensor.is_cuda for tensor in upload()] == [True, False, True]
 
 
-class Torch:
-    """What ``TorchParameters`` needs of torch, for the device above."""
-
-    Tensor = torch.Tensor
-    strided = torch.strided
-
-    def __init__(self, cuda: Cuda) -> None:
-        self.cuda = cuda
-
-    def _foreach_copy_(self, targets: list[Any], sources: list[Any]) -> None:
-        for target, source in zip(targets, sources, strict=True):
-            target.copy_(source)
-
-
-class CudaParameter(DeviceTensor):
-    """A parameter on the device; its data is itself."""
-
-    layout = torch.strided
-    is_meta = False
-
-    @property
-    def data(self) -> "CudaParameter":
-        return self
-
-    def stride(self) -> tuple[int, ...]:
-        return self.values.stride()
-
-    def dim(self) -> int:
-        return self.values.dim()
-
-    def __getitem__(self, rows: slice) -> "CudaParameter":
-        return CudaParameter(self.cuda, self.values[rows])
+def test_a_download_clones_at_most_its_budget(gpu, monkeypatch):
+    monkeypatch.setattr(cuda_copies, "CLONED_BYTES", 100)
+    copies = copies_with(has_room=True)
+    sources = [on_gpu([float(size)] * size) for size in (15, 16, 5)]
+    hosts = [torch.zeros(len(source)) for source in sources]
+    allocate = gpu.upload
+    cloned = []
+    monkeypatch.setattr(
+        gpu, "upload", lambda tensor: cloned.append(len(tensor)) or allocate(tensor)
+    )
+    copies.download(sources, hosts)()
+    assert cloned == [15, 5]
+    assert [set(host.tolist()) for host in hosts] == [{15}, {16}, {5}]
 
 
-def test_a_slice_takes_only_its_own_room_on_the_device() -> None:
-    cuda = Cuda()
-    parameter = CudaParameter(cuda, torch.arange(5.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
-    host = HostTensor(cuda, torch.zeros(2))
+def test_a_slice_takes_only_its_own_room_on_the_device(gpu):
+    weight, parameters = bound(gpu, [0.0, 1.0, 2.0, 3.0, 4.0])
+    host = torch.zeros(2)
     parameters.capture({"w[1:3]": host})()
     staged = parameters.stage({"w[3:5]": host})
     parameters.apply(staged)
-    cuda.training.run()
-    assert parameter.values.tolist() == [0, 1, 2, 1, 2]
-    assert [tensor.shape for tensor in (*cuda.made, *staged.values())] == [(2,), (2,)]
+    assert weight.cpu().tolist() == [0, 1, 2, 1, 2]
+    assert [(tensor.is_cuda, tensor.shape) for tensor in staged.values()] == [(True, (2,))]
 
 
-def test_parameters_on_a_device_go_through_the_side_streams() -> None:
-    cuda = Cuda()
-    parameter = CudaParameter(cuda, torch.full((4,), 2.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
-    host = HostTensor(cuda, torch.zeros(4))
-    wait = parameters.capture({"w": host})
-    train_step(cuda, parameter)
-    cuda.training.run()
-    wait()
-    assert host.values.tolist() == [2.0] * 4
-    staged = parameters.stage({"w": HostTensor(cuda, torch.full((4,), 9.0))})
-    train_step(cuda, parameter)
-    parameters.apply(staged)
-    assert parameter.values.tolist() == [3.0] * 4, "apply does not wait for the device"
-    cuda.training.run()
-    assert parameter.values.tolist() == [9.0] * 4
-    assert staged["w"].used_on == [cuda.training]
-
-
-@pytest.mark.parametrize("mixing", [0.0, 0.25])
-def test_a_model_moved_to_a_device_after_a_commit_was_staged_is_written(mixing: float) -> None:
-    cuda = Cuda()
-    parameter = CudaParameter(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
-    parameters.apply({"w": HostTensor(cuda, torch.full((4,), 8.0))}, mixing=mixing)
-    cuda.training.run()
-    assert parameter.values.tolist() == [8.0 - 4.0 * mixing] * 4
-
-
-@pytest.mark.parametrize("mixing", [0.0, 0.25])
-def test_a_commit_reaches_a_device_that_has_no_room_for_it_beside_the_model(mixing: float) -> None:
-    cuda = Cuda(full=True)
-    parameter = CudaParameter(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
-    parameters.apply(
-        parameters.stage({"w": HostTensor(cuda, torch.full((4,), 8.0))}), mixing=mixing
-    )
-    cuda.training.run()
-    assert parameter.values.tolist() == [8.0 - 4.0 * mixing] * 4
-
-
-class Elsewhere(CudaParameter):
-    """On a device that has no streams here, and that host tensors do not mix with: MPS, say."""
-
-    device = Device("mps", 0)
-
-
-@pytest.mark.parametrize("mixing", [0.0, 0.25])
-def test_a_model_on_another_device_than_cuda_is_written(mixing: float) -> None:
-    cuda = Cuda()
-    parameter = Elsewhere(cuda, torch.full((4,), 4.0))
-    parameters = TorchParameters(Torch(cuda), {"w": parameter}, {})
-    parameters.apply(
-        parameters.stage({"w": HostTensor(cuda, torch.full((4,), 8.0))}), mixing=mixing
-    )
-    cuda.training.run()
-    assert parameter.values.tolist() == [8.0 - 4.0 * mixing] * 4
-    assert cuda.streams == []
+@with_and_without_room
+@pytest.mark.parametrize(("load", "expected"), [("plain", 8.0), ("mixed", 7.0), ("carried", 9.0)])
+def test_a_commit_is_loaded_without_a_wait(gpu, has_room, load, expected):
+    weight, parameters = bound(gpu, [3.0] * 4, has_room=has_room)
+    commit, origin = (parameters.stage({"w": torch.full((4,), value)}) for value in (8.0, 2.0))
+    assert commit["w"].is_cuda == has_room
+    gpu.waits.clear()
+    weight.add_(1)
+    if load == "carried":
+        parameters.carry_over(commit, origin, 0.5)
+    else:
+        parameters.apply(commit, mixing=0.25 if load == "mixed" else 0.0)
+    del commit, origin
+    assert gpu.waits == []
+    assert weight.cpu().tolist() == [expected] * 4

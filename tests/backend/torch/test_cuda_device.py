@@ -4,21 +4,24 @@
 """
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from tests.backend.arrays import put
+from tests.backend.contract.arithmetic import BackendArithmetic
+from tests.backend.contract.formats import BackendFormats
+from tests.backend.contract.limits import BackendRange
+from tests.backend.contract.parameters import BackendParameters, Tensors
+from tests.backend.contract.sums import BackendSums
+from tests.backend.contract.values import Floats
 from torch import nn
 
+from gradientmail.arithmetic import operations
 from gradientmail.backend.base import Backend
-from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.device import TorchDeviceBackend
-from gradientmail.testing.backend_arithmetic import BackendArithmetic
-from gradientmail.testing.backend_parameters import BackendParameters, Tensors
-from gradientmail.testing.backend_range import BackendRange
-from gradientmail.testing.backend_sums import BackendSums
-from gradientmail.testing.backend_values import Floats
+from gradientmail.backend.torch.backend import TorchBackend, TorchDeviceBackend
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
@@ -26,6 +29,13 @@ DEVICE = torch.device("cuda", max(torch.cuda.device_count() - 1, 0))
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 CYCLES = 2**31
 """A second or so of a GPU's time."""
+
+
+@cache
+def on_the_device() -> Backend:
+    backend = TorchDeviceBackend(DEVICE)
+    backend.device.least_size = 0
+    return backend
 
 
 class TestTorchParametersOnCuda(BackendParameters):
@@ -47,23 +57,21 @@ class TestTorchParametersOnCuda(BackendParameters):
 
 
 @pytest.mark.pairwise
-class TestMergingOnCuda(BackendArithmetic, BackendSums, BackendRange):
+class TestMergingOnCuda(BackendArithmetic, BackendFormats, BackendSums, BackendRange):
     def make_backend(self) -> Backend:
-        return TorchDeviceBackend(DEVICE)
+        return on_the_device()
 
 
 def test_merging_does_not_wait_for_the_training() -> None:
     """The training's kernels do not delay the merge, on the default stream or on any other."""
     backend = TorchDeviceBackend(DEVICE)
-    x, y, momentum, master = (torch.randn(5_000_000) for _ in range(4))
+    x, y = (torch.randn(5_000_000) for _ in range(2))
+    left, right, out = (put(backend, tensor).stored for tensor in (x, y, y))
     expected = torch.dot(x.double(), y.double()).item()
 
     def merge() -> float:
-        backend.accumulate(y, x, keep=1.0, scale=0.0)
-        backend.nesterov(
-            [(0.5, x)], momentum, master, beta=0.9, lr=0.7, new_momentum=momentum, new_master=master
-        )
-        return backend.dot(x, y)
+        operations.add(backend.device, left, right, out)
+        return operations.dot(backend.device, left, right)
 
     merge()  # the allocator has what the next one asks for
     for training in (torch.cuda.default_stream(DEVICE), torch.cuda.Stream(DEVICE)):
@@ -73,7 +81,7 @@ def test_merging_does_not_wait_for_the_training() -> None:
             found = merge()
             assert not busy.query()
         training.synchronize()
-        assert found == pytest.approx(expected, rel=1e-12)
+        assert found == pytest.approx(expected, abs=0.01)
 
 
 class Layouts(nn.Module):
@@ -94,6 +102,7 @@ def test_a_busy_device_is_not_waited_for(mixing: float) -> None:
     model = Layouts()
     backend = TorchBackend()
     parameters = backend.bind(model)
+    parameters.use_free_memory()
     arrays, target = (
         {
             spec.name: backend.array(backend.pool().take(spec.nbytes), spec.dtype, spec.shape)

@@ -14,21 +14,9 @@ PROGRAM = """
     torch.set_default_dtype(torch.{default})
     from gradientmail.backend.torch import TorchBackend
 
-    backend = TorchBackend()
-    exact = [0.0, 0.5, -0.5, 1.0, -1.5, 2.0, -3.0, 4.0, 6.0, -6.0]
-    x = torch.tensor(exact, dtype=torch.float32)
-    for dtype, stored, size, scale in (
-        ("F4", torch.uint8, 16, torch.zeros(1, dtype=torch.uint8)),
-        ("F8_E4M3", torch.float8_e4m3fn, 10, torch.zeros((), dtype=torch.float32)),
-    ):
-        data, back = torch.zeros(size, dtype=stored), torch.empty(10, dtype=torch.float32)
-        backend.encode(x, dtype, data, scale)
-        backend.decode(data, dtype, scale, back)
-        assert back.tolist() == exact, (dtype, back)
-    out = torch.empty(10, dtype=torch.float32)
-    backend.combine([(0.5, x), (1.0, x)], out)
-    assert out.tolist() == [1.5 * value for value in exact]
-    assert backend.sum_of_squares(x) == sum(value**2 for value in exact)
+    from gradientmail.arithmetic.agreement import Agreement, agreement_of
+
+    assert agreement_of(lambda work: work(TorchBackend().device)) is Agreement.FULL
 """
 
 

@@ -113,13 +113,13 @@ def test_apply_mixes_the_commit_with_the_local_values(mixing: float) -> None:
 
 
 def test_arrays_made_in_inference_mode_are_written_outside() -> None:
-    """A search without gradients makes such arrays. Another thread turns them into a delta."""
+    """A search without gradients makes such arrays. Another thread writes to them."""
     model = nn.Linear(4, 4)
     parameters = BACKEND.bind(model)
     with torch.inference_mode():
         arrays = captured(parameters)
         parameters.apply(parameters.stage(arrays), mixing=0.5)
-    BACKEND.subtract(arrays["weight"], arrays["weight"], arrays["weight"])
+    arrays["weight"].zero_()
     assert arrays["weight"].count_nonzero() == 0
 
 

@@ -9,14 +9,13 @@ from typing import Any, override
 
 import numpy as np
 import pytest
-import torch
 from tests.node.syncer.worlds import World, train_until
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.backend.base import Backend
+from gradientmail.arithmetic.chunks import Chunk
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.outer import OuterStep, Transition
-from gradientmail.core.algorithm.precision import Encoded
 from gradientmail.core.exchange import layout
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer import publisher
@@ -34,9 +33,10 @@ def place(memory: Buffer) -> range:
     return range(found.ctypes.data, found.ctypes.data + found.nbytes)
 
 
-def lie_in(arrays: Mapping[str, torch.Tensor], memory: range) -> bool:
+def lie_in(arrays: Mapping[str, Any], memory: range) -> bool:
     """Whether all the arrays lie within those addresses."""
-    ends = [(x.ctypes.data, x.ctypes.data + x.nbytes) for x in map(np.asarray, arrays.values())]
+    views = [np.asarray(x.data if isinstance(x, Stored) else x) for x in arrays.values()]
+    ends = [(x.ctypes.data, x.ctypes.data + x.nbytes) for x in views]
     return all(memory.start <= start < stop <= memory.stop for start, stop in ends)
 
 
@@ -102,7 +102,7 @@ def test_payloads_are_uploaded_without_a_copy(
     With ``mixing`` steps are not carried over, and a delta lies where the snapshot was taken.
     """
     deltas = list[DeltaPayload]()
-    written = list[Mapping[str, torch.Tensor]]()
+    written = list[Mapping[str, Any]]()
     over = list[bool]()
     make = publisher.make_delta
     move = OuterStep.__call__
@@ -112,9 +112,9 @@ def test_payloads_are_uploaded_without_a_copy(
         over.append(lie_in(outgoing.copy.arrays, place(deltas[-1].buffer)))
         return deltas[-1]
 
-    def moves(self: OuterStep, backend: Backend, specs: Any, change: Transition, take: Any):
+    def moves(self: OuterStep, device: Any, spec: Any, change: Transition):
         written.extend((change.new.theta, change.new.outer, change.update))
-        return move(self, backend, specs, change, take)
+        return move(self, device, spec, change)
 
     monkeypatch.setattr(publisher, "make_delta", make_delta)
     monkeypatch.setattr(OuterStep, "__call__", moves)
@@ -145,9 +145,9 @@ def test_downloaded_payloads_are_merged_and_held_without_a_copy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Contributions stay in the downloaded buffers, and so do the anchors' parameters."""
-    merged = list[Mapping[str, torch.Tensor]]()
-    held = dict[str, Mapping[str, torch.Tensor]]()
-    read = Encoded.whole
+    merged = list[Mapping[str, Any]]()
+    held = dict[str, Mapping[str, Any]]()
+    read = Chunk.read
 
     def reads(*args: Any) -> Any:
         merged.append({"": read(*args)})
@@ -159,7 +159,7 @@ def test_downloaded_payloads_are_merged_and_held_without_a_copy(
                 (anchor.payload.ref.key, anchor.arrays) for anchor in node.shared_state.anchors
             )
 
-    monkeypatch.setattr(Encoded, "whole", reads)
+    monkeypatch.setattr(Chunk, "read", reads)
     closer, other = train(World(DiLoCo(sync_every=8, fragments=2)), see)
     contributions = payloads(closer.got, "snapshot")
     assert len(contributions) >= ROUNDS - 2

@@ -13,17 +13,11 @@ from tests.session.models import QUICK
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.backend.base import Backend
-from gradientmail.backend.numpy.backend import NumpyBackend
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.numpy.host import Host
 from gradientmail.core.exchange import compression, payload_cache
 
-ARITHMETIC = [
-    name
-    for name, found in vars(Backend).items()
-    if callable(found)
-    and not name.startswith("_")
-    and name not in ("bind", "pool", "array", "part", "background", "on_host")
-]
+ARITHMETIC = ("put", "get", "encode_f4", "decode_f4")
 HASHING = {
     "sha256_hex": payload_cache,
     "compress": compression,
@@ -48,9 +42,9 @@ class Away:
 
 
 def watch[T](
-    patched: pytest.MonkeyPatch, backend: type[Backend], where: Callable[[], T]
+    patched: pytest.MonkeyPatch, device: type[Device], where: Callable[[], T]
 ) -> dict[str, Counter[T]]:
-    """By name of the work, how often it was done where: a backend's arithmetic, and hashing."""
+    """By name of the work, how often it was done where: a device's arithmetic, and hashing."""
     found: defaultdict[str, Counter[T]] = defaultdict(Counter)
 
     def watch_one(owner: object, name: str) -> None:
@@ -63,7 +57,7 @@ def watch[T](
         patched.setattr(owner, name, done)
 
     for name in ARITHMETIC:
-        watch_one(backend, name)
+        watch_one(device, name)
     for name, owner in HASHING.items():
         watch_one(owner, name)
     return found
@@ -73,9 +67,9 @@ def watch[T](
 @pytest.mark.parametrize(
     ("delta_dtype", "commit_dtype", "compressed", "work"),
     [
-        (None, None, False, {"subtract_squares"}),
-        ("F4", "F4", False, {"encode_difference", "decode", "add_decoded"}),
-        ("BF16", "BF16", True, {"compress", "decompress", "subtract_squares", "add"}),
+        (None, None, False, {"put", "get"}),
+        ("F4", "F4", False, {"encode_f4", "decode_f4"}),
+        ("BF16", "BF16", True, {"compress", "decompress", "put", "get"}),
     ],
     ids=["plain", "F4", "compressed BF16"],
 )
@@ -106,7 +100,7 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
             node.offload = away
             await node.join()
         with monkeypatch.context() as patched:
-            found = watch(patched, NumpyBackend, lambda: away.depth > 0)
+            found = watch(patched, Host, lambda: away.depth > 0)
             enough = (train_until(node, lambda: world.archive.rounds() >= 4) for node in team)
             await asyncio.gather(*enough)
         for node in team:
@@ -115,7 +109,7 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
 
     found = run_virtual(main)
     print({name: dict(count) for name, count in found.items()})
-    assert {"sha256_hex", "accumulate", "nesterov", *work} <= found.keys()
+    assert {"sha256_hex", *work} <= found.keys()
     assert {name for name, count in found.items() if count[False]} == set()
 
 
@@ -126,14 +120,14 @@ def test_a_session_offloads_to_threads_of_its_own(monkeypatch: pytest.MonkeyPatc
     mailbox = gm.MemoryMailbox()
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         with monkeypatch.context() as patched:
-            found = watch(patched, NumpyBackend, lambda: threading.current_thread().name)
+            found = watch(patched, Host, lambda: threading.current_thread().name)
             while session.rounds_seen < 4:
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
         own = session._worker.thread._thread.name
     print(found)
-    assert {"subtract_squares", "nesterov"} <= found.keys()
+    assert {"put", "get"} <= found.keys()
     hashing = {thread for name in HASHING for thread in found.pop(name, ())}
     assert hashing <= {f"{own}-hashes-1", f"{own}-hashes-2"}
     assert {thread for threads in found.values() for thread in threads} == {f"{own}-tensors-1"}

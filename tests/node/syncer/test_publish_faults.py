@@ -11,9 +11,9 @@ import pytest
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.core.exchange import compression
 from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer import deltas
 from gradientmail.node.shared_state import SharedState
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
@@ -79,8 +79,8 @@ def test_a_delta_that_cannot_be_compressed_at_once_is_not_made_again(
 def test_a_delta_that_fails_halfway_is_made_of_another_snapshot(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failing = failing_once(NumpyBackend.subtract_squares, turn)
-    monkeypatch.setattr(NumpyBackend, "subtract_squares", failing)
+    failing = failing_once(deltas._subtract_and_measure, turn)
+    monkeypatch.setattr(deltas, "_subtract_and_measure", failing)
     # The round is published a step later, of three steps, and the last one while leaving.
     expected = (2, [95.0]) if turn < 2 * (ROUNDS - 1) else (3, [94.0])
     assert train() == (*expected, ["publish"])
@@ -92,8 +92,8 @@ def test_a_delta_that_fails_while_a_session_leaves_is_in_its_last_rounds(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With ``flush_on_close`` no step is lost, whichever of the deltas it is."""
-    failing = failing_once(NumpyBackend.subtract_squares, turn)
-    monkeypatch.setattr(NumpyBackend, "subtract_squares", failing)
+    failing = failing_once(deltas._subtract_and_measure, turn)
+    monkeypatch.setattr(deltas, "_subtract_and_measure", failing)
     _, values, failed = train(algorithm=replace(ALGORITHM, flush_on_close=True), steps=5)
     assert (values, failed) == ([95.0], ["publish"])
 
@@ -114,8 +114,8 @@ def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
             interrupted.append(outgoing.round)
             raise KeyboardInterrupt
 
-    failing = failing_once(NumpyBackend.subtract_squares, turn)
-    monkeypatch.setattr(NumpyBackend, "subtract_squares", failing)
+    failing = failing_once(deltas._subtract_and_measure, turn)
+    monkeypatch.setattr(deltas, "_subtract_and_measure", failing)
     monkeypatch.setattr(SharedState, "post", posting)
     algorithm = replace(ALGORITHM, flush_on_close=True)
     heard = list[events.Event]()

@@ -12,6 +12,15 @@ from tests.session.ranks.launch import until
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.session.session import worker_of
+from gradientmail.utils import step_observer
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_observers():
+    """A session that an earlier test has left open may hook all of the process's optimizers."""
+    for reference in step_observer._observers.copy():
+        if observer := reference():
+            observer.remove()
 
 
 def steps_in(events):

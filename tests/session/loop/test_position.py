@@ -312,3 +312,20 @@ def test_a_node_that_gets_only_the_last_step_number_can_still_read_a_batch():
             script.step(next(batches))
     assert script.rates == [0]
     assert torch.equal(values(script.model), commit(store))
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_a_replayed_step_after_the_end_leaves_the_final_model(is_reported):
+    """As in the replay of a CUDA graph, the weights change without the optimizer's Python code."""
+    store = run_at(48, 48)
+    script = Script()
+    seen = []
+    with script.session(store, restart=True) as session:
+        for _ in session.steps(48, samples=8, every=()):
+            for weight in script.model.parameters():
+                weight.data += 1
+            if is_reported:
+                session.step()
+                seen.append(values(script.model))  # where a script saves its model
+    seen.append(values(script.model))
+    assert [torch.equal(each, commit(store)) for each in seen] == [True] * (1 + is_reported)

@@ -1,4 +1,4 @@
-"""The NumPy backend: the reference for every payload format. Its models are dicts of arrays."""
+"""The NumPy backend. Its models are dicts of arrays."""
 
 from gradientmail.backend.numpy.backend import NumpyBackend
 

@@ -18,9 +18,11 @@ from typing import Any, Literal
 
 import numpy as np
 
+from gradientmail.arithmetic.formulas import carried, mixed
+from gradientmail.arithmetic.library import quiet
+from gradientmail.arithmetic.numpy.arrays import Values
 from gradientmail.backend.base import Array, Parameters, trainable_changed
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.chunks import Values, quiet
 from gradientmail.backend.state import Checksum, State, checksum_of
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
@@ -120,7 +122,8 @@ class NumpyParameters(Parameters):
         pairs = [(_writable(name, self._array(name)), source) for name, source in staged.items()]
         for array, source in pairs:
             if mixing:
-                _mix(array, source, mixing)
+                for theta, commit in _pieces(["readwrite", "readonly"], array, source):
+                    theta[...] = mixed(commit, theta, mixing)
             else:
                 np.copyto(array, source)
 
@@ -129,13 +132,11 @@ class NumpyParameters(Parameters):
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
         """``Θ + share·(θ − origin)`` in place, computed in fp32."""
-        factor = np.float32(share)
         for name, source in staged.items():
             array = _writable(name, self._array(name))
             pieces = _pieces(["readwrite", "readonly", "readonly"], array, source, origin[name])
-            for theta, new, old in pieces:
-                moved = np.multiply(np.subtract(theta, old), factor)
-                np.add(new, moved, out=theta)
+            for theta, commit, start in pieces:
+                theta[...] = carried(commit, theta, start, share)
         return True
 
     @quiet
@@ -254,20 +255,3 @@ def _pieces(access: Sequence[Literal["readonly", "readwrite"]], *arrays: Values)
 
 def _is_finite(array: Values) -> bool:
     return all(np.isfinite(piece).all() for piece in _pieces(["readonly"], array))
-
-
-def _mix(array: Values, source: Values, mixing: float) -> None:
-    """``array = mixing·array + (1−mixing)·source``, exact where the two are equal.
-
-    It starts from the operand with the larger weight. It computes only half the difference between
-    the two, which cannot overflow.
-    """
-    half = np.float32(0.5)
-    share = np.float32(2.0 * min(mixing, 1.0 - mixing))
-    for theta, commit in _pieces(["readwrite", "readonly"], array, source):
-        near = commit if mixing < 0.5 else theta
-        far = theta if mixing < 0.5 else commit
-        difference = np.multiply(far, half)
-        np.subtract(difference, np.multiply(near, half), out=difference)
-        np.multiply(difference, share, out=difference)
-        np.add(near, difference, out=theta)

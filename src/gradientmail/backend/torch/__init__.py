@@ -1,4 +1,4 @@
-"""The PyTorch backend. It reads and writes modules, and does the tensor math of a round."""
+"""The PyTorch backend. It reads and writes modules, and computes rounds on their device."""
 
 from gradientmail.backend.torch.backend import TorchBackend
 

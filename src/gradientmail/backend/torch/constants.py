@@ -13,7 +13,7 @@ from gradientmail.backend.constants import (
     sample_indices,
 )
 from gradientmail.backend.state import Values, dtype_name
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.samples import elements_of
 from gradientmail.backend.torch.shards import is_partitioned, local, piece_of
 

@@ -1,31 +1,34 @@
-"""Copies tensors between one CUDA device and host memory while training continues.
+"""Copies a model's tensors between one CUDA device and host memory while training continues.
 
-Streams and events keep the order, so that the training thread does not wait for the device.
+Streams and events keep the order, so the training thread never waits for the device. Its *stream*
+waits for the bus only where a tensor gets no copy on the device, because there is no room.
 
-* Download: between two optimizer steps, the training stream clones the parameters. A side stream
-  waits for the clones and copies them to the host while training continues. If the device has no
-  room for clones, the training stream waits for the whole transfer, which takes 20 to 50 times as
-  long as cloning.
-* Upload: a side stream copies into new device tensors, and the calling thread waits for it. During
-  training the caller is a background thread, except when a node repairs a NaN. Since the copy is
-  complete, the training stream needs no event. It only registers its use of the tensors with the
-  allocator. If the device has no room, the training thread copies from the host arrays and waits.
-
-Waits block instead of spinning, which leaves the processor to training. Every copy first makes its
-device the current one. Otherwise leaving a stream would switch back to device 0 and create a
-context there. That takes hundreds of MB, on a GPU that may belong to another process.
-
-``torch.cuda`` is an argument, so that a test can pass a stand-in that records the calls.
+* Download: between two steps, a side stream clones the parameters. It then copies the clones to the
+  host while the next step runs. Cloning takes a twentieth of that time, or less.
+* Upload: a background thread copies a commit into new device tensors, and waits for that. The
+  training stream later reads them, or else the host's arrays.
 """
 
-import ctypes
+import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
-from gradientmail.events import FeatureOff
-from gradientmail.events.process import announce_in_process
-from gradientmail.utils.buffers import BufferPool
+from gradientmail.backend.torch.cuda import Room, recorded, side_stream, using
+from gradientmail.backend.torch.framework import Tensor, torch
+
+CLONED_BYTES = 96 * 2**20
+"""A download clones at most this much. Downloads run in turn, and so share that memory."""
+UPLOADED_BYTES = 160 * 2**20
+"""All uploads that the training stream has yet to read take at most this much."""
+
+
+class _Use(NamedTuple):
+    """What a stream reads or writes until an event."""
+
+    hosts: Sequence[Tensor]
+    """These are held, or their memory would be reused."""
+    uploaded_bytes: int = 0
 
 
 class DeviceCopies:
@@ -34,129 +37,117 @@ class DeviceCopies:
     ``download`` and ``upload`` may run at the same time.
     """
 
-    def __init__(self, cuda: Any, device: Any) -> None:
-        """Make the streams; ``cuda`` is ``torch.cuda`` or stands in for it."""
-        self._cuda = cuda
+    def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._down = cuda.Stream(device)
-        self._up = cuda.Stream(device)
-        # The host arrays of running downloads, by completion event. Holding them keeps their memory
-        # from being reused, even if nobody waits for the copy.
-        self._under_way: dict[Any, Sequence[Any]] = {}
+        self.room = Room(device)
+        self._under_way: dict[Any, _Use] = {}
+        self._uploaded = weakref.WeakValueDictionary[int, Tensor]()
+        weakref.finalize(self, _await_all, device, self._under_way)
 
-    def download(
-        self, sources: Sequence[Any], hosts: Sequence[Any], *, may_clone: bool = True
-    ) -> Callable[[], None]:
+    def download(self, sources: Sequence[Tensor], hosts: Sequence[Tensor]) -> Callable[[], None]:
         """Copy the current ``sources`` into ``hosts``, asynchronously if those are pinned.
 
-        Training thread. The copy is complete when the returned function has returned. Unless it
-        ``may_clone`` the sources, it takes no device memory, and the training stream waits for it.
+        Training thread. The copy is complete when the returned function has returned.
         """
-        done = self._cuda.Event(blocking=True)
-        with self._cuda.device(self._device):
-            for event in tuple(self._under_way):
-                if event.query():
-                    self._under_way.pop(event, None)
-            current = self._cuda.current_stream(self._device)
-            clones = self._clones(sources) if may_clone else None
-            self._down.wait_stream(current)
-            # Register the clones and the hosts first: an error or Ctrl-C may interrupt the copies.
-            self._used_on(clones or (), self._down)
-            self._under_way[done] = hosts
+        training = torch.cuda.current_stream(self._device)
+        side = side_stream(self._device, "download")
+        with using(self._device), torch.cuda.stream(side):
+            self._forget_finished()
+            side.wait_stream(training)
             try:
-                with self._cuda.stream(self._down):
-                    for source, host in zip(clones or sources, hosts, strict=True):
+                clones = self._made(_clone, sources, CLONED_BYTES if self.room.is_ample else 0)
+                for source, clone, host in zip(sources, clones, hosts, strict=True):
+                    if clone is None:
                         host.copy_(source, non_blocking=True)
+                training.wait_stream(side)
+                for clone, host in zip(clones, hosts, strict=True):
+                    if clone is not None:
+                        host.copy_(clone, non_blocking=True)
+            except BaseException:  # such as Ctrl-C, after which a notebook may train on
+                training.wait_stream(side)
+                raise
             finally:
-                done.record(self._down)
-            if clones is None:
-                current.wait_event(done)
+                done = recorded(side)
+                self._under_way[done] = _Use(hosts)
 
         def wait() -> None:
-            with self._cuda.device(self._device):
+            with using(self._device):
                 done.synchronize()
-            self._under_way.pop(done, None)
+                self._forget_finished()
+            self.room.look()
 
         return wait
 
-    def upload(self, hosts: Sequence[Any]) -> list[Any]:
-        """Return device copies of ``hosts``, or ``hosts`` themselves if the device has no room.
+    def upload(self, hosts: Sequence[Tensor]) -> list[Tensor]:
+        """Return ``hosts`` on the device as far as it has room, and otherwise in pinned memory.
 
         Any thread may call this. It waits until the copies are complete.
         """
-        done = self._cuda.Event(blocking=True)
-        with self._cuda.device(self._device):
-            with self._cuda.stream(self._up):
-                try:
-                    staged = [host.to(self._device, non_blocking=True) for host in hosts]
-                except self._cuda.OutOfMemoryError:
-                    staged = list(hosts)
-                done.record(self._up)
-            done.synchronize()
-        return staged
+        side = side_stream(self._device, "upload")
+        with using(self._device), torch.cuda.stream(side):
+            self._forget_finished()
+            most = UPLOADED_BYTES - self._uploaded_bytes()
+            try:
+                copies = self._made(self._upload, hosts, most if self.room.look() else 0)
+            finally:
+                recorded(side).synchronize()
+            pairs = zip(hosts, copies, strict=True)
+            return [_pinned(host) if copy is None else copy for host, copy in pairs]
 
-    def use(self, staged: Sequence[Any]) -> None:
-        """Record that the calling (training) thread's stream reads these uploaded tensors."""
-        self._used_on(staged, self._cuda.current_stream(self._device))
+    def keep_until_read(self, staged: Sequence[Tensor]) -> None:
+        """Keep the memory of tensors from reuse until the calling thread's stream has read them.
 
-    def _clones(self, sources: Sequence[Any]) -> list[Any] | None:
-        """Make contiguous copies on the current stream; return None if the device has no room."""
-        try:
-            return [source.new_empty(source.shape).copy_(source) for source in sources]
-        except self._cuda.OutOfMemoryError:
-            return None
+        Those on the device may be freed at once, so that the training can have their memory.
+        """
+        self._forget_finished()
+        training = torch.cuda.current_stream(self._device)
+        uploaded = [tensor for tensor in staged if tensor.is_cuda]
+        for tensor in uploaded:
+            tensor.record_stream(training)
+        hosts = [tensor for tensor in staged if not tensor.is_cuda]
+        self._under_way[recorded(training)] = _Use(hosts, sum(x.nbytes for x in uploaded))
+
+    def _uploaded_bytes(self) -> int:
+        held = (reference() for reference in self._uploaded.valuerefs())
+        being_read = sum(use.uploaded_bytes for use in tuple(self._under_way.values()))
+        return being_read + sum(tensor.nbytes for tensor in held if tensor is not None)
+
+    def _upload(self, host: Tensor) -> Tensor:
+        copy = host.to(self._device, non_blocking=True)
+        self._uploaded[id(copy)] = copy
+        return copy
+
+    def _forget_finished(self) -> None:
+        for event in tuple(self._under_way):
+            if event.query():
+                self._under_way.pop(event, None)
 
     @staticmethod
-    def _used_on(tensors: Sequence[Any], stream: Any) -> None:
-        """Keep the allocator from handing out these tensors' memory while ``stream`` reads it."""
-        for tensor in tensors:
-            tensor.record_stream(stream)
+    def _made(
+        copy: Callable[[Tensor], Tensor], tensors: Sequence[Tensor], most_bytes: int
+    ) -> list[Tensor | None]:
+        """Return a ``copy`` of each of the first tensors that fit, and None for the others."""
+        copies: list[Tensor | None] = [None] * len(tensors)
+        with suppress(torch.cuda.OutOfMemoryError):
+            for index, tensor in enumerate(tensors):
+                if 0 < tensor.nbytes <= most_bytes:
+                    copies[index] = copy(tensor)
+                    most_bytes -= tensor.nbytes
+        return copies
 
 
-class PinnedPool(BufferPool):
-    """Pinned host memory, which a CUDA device can read and write asynchronously.
-
-    Once the system refuses to pin more, as WSL2 does early, the pool grows by ordinary memory.
-    """
-
-    def __init__(self, torch: Any, device: Any) -> None:
-        """``device`` is one that the process uses anyway, since pinning needs a context."""
-        super().__init__(allocate=_PinnedAllocator(torch, device).allocate)
-
-    def footprint(self, nbytes: int) -> int:
-        """The bytes that a block of ``nbytes`` takes: PyTorch rounds it up to a power of two."""
-        return 1 << (nbytes - 1).bit_length()
+def _clone(source: Tensor) -> Tensor:
+    return source.new_empty(source.shape).copy_(source)
 
 
-class _PinnedAllocator:
-    """Allocates a ``PinnedPool``'s blocks, without a reference cycle that would keep it alive."""
+def _pinned(host: Tensor) -> Tensor:
+    """Return ``host`` in pinned memory if possible. A copy from any other blocks its thread."""
+    with suppress(RuntimeError):
+        return host.pin_memory()
+    return host
 
-    def __init__(self, torch: Any, device: Any) -> None:
-        self._torch = torch
-        self._device = device
-        self._can_pin = True
 
-    def allocate(self, nbytes: int) -> memoryview:
-        block = self._block(nbytes)
-        memory: Any = (ctypes.c_ubyte * nbytes).from_address(block.data_ptr())
-        memory.block = block  # the view keeps the ctypes array alive, which keeps the tensor
-        return memoryview(memory).cast("B")
-
-    def _block(self, nbytes: int) -> Any:
-        empty = partial(self._torch.empty, nbytes, dtype=self._torch.uint8, device="cpu")
-        if self._can_pin:
-            try:
-                with self._torch.cuda.device(self._device):
-                    return empty(pin_memory=True)
-            except RuntimeError as error:
-                self._can_pin = False
-                reason = str(error).partition("\n")[0]
-                announce_in_process(
-                    FeatureOff(
-                        subject="pinned memory",
-                        detail=f"cannot pin more host memory ({reason})",
-                        advice="Training continues with pageable memory, so step blocks while a "
-                        "snapshot is copied from the GPU",
-                    )
-                )
-        return empty()
+def _await_all(device: torch.device, under_way: dict[Any, _Use]) -> None:
+    with suppress(RuntimeError), using(device):  # the device may be what has failed
+        for event in under_way:
+            event.synchronize()

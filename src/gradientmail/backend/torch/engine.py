@@ -9,11 +9,11 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, override
 
+from gradientmail.arithmetic.numpy.arrays import Values
 from gradientmail.backend.base import Array
-from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.pieces import Piece
 from gradientmail.backend.state import State
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.masters import move_masters
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import is_partitioned, whole_shape

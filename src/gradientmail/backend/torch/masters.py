@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.shards import is_partitioned, stored
 
 PIECE = 2**22

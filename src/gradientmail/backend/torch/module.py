@@ -1,7 +1,16 @@
 """Chooses the tensors of a ``torch.nn.Module`` that are exchanged, and notices if they change."""
 
 import math
-from collections.abc import Collection, Container, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Container,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import Any, override
@@ -9,19 +18,20 @@ from typing import Any, override
 from gradientmail.backend.base import Array, trainable_changed
 from gradientmail.backend.constants import Constant
 from gradientmail.backend.fingerprints import ALIAS
-from gradientmail.backend.state import Checksum, State
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.state import Checksum, State, Values
 from gradientmail.backend.torch.constants import constants_of
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
 from gradientmail.backend.torch.optimizers import Optimizers, is_finite
 from gradientmail.backend.torch.refusals import can_exchange, check_memory, storage_of
-from gradientmail.backend.torch.shards import local, whole_shape
+from gradientmail.backend.torch.shards import is_partitioned, is_sharded, local, whole_shape
 from gradientmail.backend.torch.state import (
     checksum_of,
     mergeable,
     own_attribute,
     read,
+    read_later,
     state_places,
     write,
 )
@@ -30,6 +40,8 @@ from gradientmail.backend.torch.zero import refuse_hidden_engine
 from gradientmail.utils.schema import OUTSIDE
 from gradientmail.utils.slices import locate
 
+AHEAD_BYTES = 2**22
+"""A larger tensor of the state is not read ahead, since PyTorch never frees pinned memory."""
 _UNFREEZE = (
     "If your loop freezes it for a part of each iteration, as a GAN may, unfreeze it again with "
     "requires_grad_(True) before the iteration ends"
@@ -61,7 +73,7 @@ class ModuleParameters(TorchParameters):
             if mergeable(module) and any(tensor.requires_grad for tensor in module.parameters())
         ]
         self._remember_structure()
-        super().__init__(torch, {place.name: place.tensor for place in trained}, {})
+        super().__init__({place.name: place.tensor for place in trained}, {})
         self._check_masters()
         check_memory(self.tensors())
         self.defaults = frozenset(self._averageable.keys() & _statistics(model))
@@ -201,6 +213,18 @@ class ModuleParameters(TorchParameters):
         found = self._state()
         values = {name: getattr(found.get(name), "tensor", None) for name in names}
         return {name: read(tensor) for name, tensor in values.items() if tensor is not None}
+
+    @override
+    def read_ahead(self, names: Collection[str]) -> Mapping[str, Callable[[], Values]]:
+        found = self._state() if names else {}
+        tensors = {name: found[name].tensor for name in names if name in found}
+        return {
+            name: read_later(tensor)
+            for name, tensor in tensors.items()
+            if getattr(tensor, "is_cuda", False)
+            and not (is_sharded(tensor) or is_partitioned(tensor))
+            if tensor.nbytes <= AHEAD_BYTES
+        }
 
     @override
     def write_state(self, state: State) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.torch.framework import torch
 from gradientmail.backend.torch.refusals import Kind, check_module
 
 _WRAPPERS = (

@@ -9,14 +9,15 @@ import math
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from gradientmail.backend.numpy.chunks import Values
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.arithmetic.numpy.arrays import Values
+from gradientmail.backend.torch.cuda import Reading, is_capturing
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.names import Place
 from gradientmail.backend.torch.refusals import storage_of
-from gradientmail.backend.torch.samples import TENSORS, elements_of, is_capturing
+from gradientmail.backend.torch.samples import TENSORS, elements_in, elements_of, read_elements
 from gradientmail.backend.torch.shards import local
 from gradientmail.backend.torch.state import write
 from gradientmail.events.reporting import logger
@@ -38,6 +39,23 @@ SEARCHES = 64
 _watching: list[ref["Optimizers"]] = []
 
 
+class _Comparison(NamedTuple):
+    """Samples of a role's tensors, of their parameters, and of those at the start, if known."""
+
+    copies: list[Reading]
+    weights: list[Reading]
+    initial: list[Tensor | None]
+
+    def is_ready(self) -> bool:
+        return all(map(Reading.is_ready, (*self.copies, *self.weights)))
+
+    def is_near(self) -> bool:
+        copies = list(map(elements_in, self.copies))
+        now = list(map(elements_in, self.weights))
+        initial = [new if old is None else old for old, new in zip(self.initial, now, strict=True)]
+        return are_near(copies, now) or are_near(copies, initial)
+
+
 class Optimizers:
     """The optimizers that train one model: those that were given, and those that have stepped."""
 
@@ -49,6 +67,8 @@ class Optimizers:
         self._initial = {id(tensor): elements_of(tensor) for tensor in sampled}
         self._copies = WeakKeyDictionary[Any, set[Role]]()
         """For each optimizer, the roles that are copies of the weights."""
+        self._compared = WeakKeyDictionary[Any, dict[Role, _Comparison]]()
+        """For each optimizer, the latest samples of its other roles."""
         self._settings = WeakKeyDictionary[Any, list[dict[str, Any]]]()
         """For each optimizer and those inside it, its groups as they were at first."""
         self._stepped = WeakSet[Any]()
@@ -132,7 +152,7 @@ class Optimizers:
         found: dict[int, tuple[Tensor, Tensor]] = {}  # an inner optimizer shows a copy again
         for optimizer, roles in self._copies.items() if self._follows_copies else ():
             for role, pairs in self._roles(optimizer) if roles or searches else ():
-                if searches and role not in roles and self._are_near(pairs):
+                if searches and role not in roles and self._is_copy(optimizer, role, pairs):
                     roles.add(role)
                     logger.info(
                         "%s keeps a copy of the weights in %s, which follows the global weights "
@@ -166,17 +186,25 @@ class Optimizers:
                     yield role, known
                     break
 
-    def _are_near(self, pairs: Pairs) -> bool:
-        """Whether the tensors are near their parameters, or near what those were at the start."""
+    def _is_copy(self, optimizer: Any, role: Role, pairs: Pairs) -> bool:
+        """Whether a role's tensors are near their parameters, or near what those were at the start.
+
+        Only the first answer for a role waits for a GPU. Later ones are from the last samples that
+        have arrived.
+        """
         pairs = [pair for pair in pairs if id(pair[0]) in self._initial] or list(_some(pairs))
         if any(storage_of(weight) == storage_of(copy) for weight, copy in pairs):
             return False
-        copies = [elements_of(copy) for _, copy in pairs]
-        now = [elements_of(weight) for weight, _ in pairs]
-        initial = [
-            self._initial.get(id(pair[0]), new) for pair, new in zip(pairs, now, strict=True)
-        ]
-        return are_near(copies, now) or are_near(copies, initial)
+        compared = self._compared.setdefault(optimizer, {})
+        earlier = compared.get(role)
+        if earlier is not None and not earlier.is_ready():
+            return False
+        latest = compared[role] = _Comparison(
+            copies=[read_elements(copy) for _, copy in pairs],
+            weights=[read_elements(weight) for weight, _ in pairs],
+            initial=[self._initial.get(id(weight)) for weight, _ in pairs],
+        )
+        return (latest if earlier is None or latest.is_ready() else earlier).is_near()
 
     # After a NaN
 

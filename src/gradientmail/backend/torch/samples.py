@@ -4,29 +4,37 @@ import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
 
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.cuda import Reading
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.shards import stored
 
 TENSORS = 16
 ELEMENTS = 256
 
 
-def elements_of(tensor: Tensor) -> Tensor:
-    """Copy a few hundred elements to the host as float64; none if the tensor cannot be read.
+def read_elements(tensor: Tensor) -> Reading:
+    """Begin to copy a few hundred elements to the host; none if the tensor cannot be read.
 
     Tensors of equal shapes are sampled at the same places. Of a sharded tensor, only this rank's
-    part is read. The call waits for the tensor's device.
+    part is read.
     """
     with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
         values = stored(tensor).detach().flatten()
         stride = values.numel() // ELEMENTS | 1  # an even one may stay in one column
-        return values[::stride].cpu().to(torch.float64).nan_to_num()
+        return Reading(values[::stride])
+    return Reading(torch.empty(0, device="cpu"))
+
+
+def elements_in(reading: Reading) -> Tensor:
+    """Return the result of ``read_elements`` as float64."""
+    with suppress(Exception):
+        return reading.result().to(torch.float64).nan_to_num()
     return torch.empty(0, dtype=torch.float64, device="cpu")
 
 
-def is_capturing() -> bool:
-    """Whether this thread is capturing a CUDA graph, which a copy to the host would break."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+def elements_of(tensor: Tensor) -> Tensor:
+    """Read a few hundred elements as float64. The call waits for the tensor's device."""
+    return elements_in(read_elements(tensor))
 
 
 def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:

@@ -1,13 +1,14 @@
 """Reads and writes the buffers and frozen parameters of a PyTorch model, whatever their dtype."""
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from gradientmail.backend.numpy.chunks import Values
-from gradientmail.backend.state import COLUMNS, Checksum, dtype_name, folded
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.arithmetic.numpy.arrays import Values
+from gradientmail.backend.state import COLUMNS, Checksum, LateBits, dtype_name, folded
+from gradientmail.backend.torch.cuda import Reading
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.model import stored_once
 from gradientmail.backend.torch.names import Place, modules
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of, stored, whole_shape
@@ -48,15 +49,16 @@ def checksum_of(tensor: Tensor | None) -> Checksum | None:
     with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
         values = stored(tensor)
         if dtype_name(values.dtype) and (values.untyped_storage().nbytes() or not values.numel()):
-            sums = _folded(_words(values)).numpy()
-            return Checksum(dtype_name(values.dtype), whole_shape(tensor), zlib.crc32(sums))
+            sums = Reading(_folded(_words(values)))
+            bits = LateBits(sums.is_ready, lambda: zlib.crc32(sums.result().numpy()))
+            return Checksum(dtype_name(values.dtype), whole_shape(tensor), bits)
     return None
 
 
 def _folded(words: Tensor) -> Tensor:
-    """Return both results of ``folded`` as one tensor on the host."""
+    """Return both results of ``folded`` as one tensor."""
     if words.device.type not in SATURATING:
-        return torch.cat(folded(words)).cpu()
+        return torch.cat(folded(words))
     total = words.new_zeros(COLUMNS, dtype=torch.int64)
     for piece in words.split(_ELEMENTS_AT_ONCE):
         total += folded(piece.long())[0]
@@ -69,8 +71,18 @@ def read(tensor: Tensor) -> Values:
     whole: Any = tensor.detach()
     if is_sharded(whole):
         whole = whole.full_tensor()
-    words = _words(whole).to("cpu", copy=True).numpy()
-    return words.view(dtype_name(whole.dtype)).reshape(whole.shape)
+    return _as_values(_words(whole).to("cpu", copy=True), whole)
+
+
+def read_later(tensor: Tensor) -> Callable[[], Values]:
+    """Begin to copy a tensor that is not sharded. The result waits for the copy, and returns it."""
+    words = Reading(_words(tensor))
+    like = torch.empty_like(tensor, device="meta")
+    return lambda: _as_values(words.result(), like)
+
+
+def _as_values(words: Tensor, like: Tensor) -> Values:
+    return words.numpy().view(dtype_name(like.dtype)).reshape(like.shape)
 
 
 def write(place: Place, values: Values, device: Any = "cpu") -> None:
@@ -91,7 +103,7 @@ def write(place: Place, values: Values, device: Any = "cpu") -> None:
     else:
         target, source = stored_once(local(old).data, piece_of(place.name, old).of(new))
         with torch.inference_mode(target.is_inference()):
-            target.copy_(source)
+            target.copy_(source, non_blocking=target.is_cuda)
 
 
 def _is_longer_cache(old: Tensor, new: Tensor) -> bool:

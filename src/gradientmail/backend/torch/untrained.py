@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.refusals import storage_of
 from gradientmail.backend.torch.shards import is_partitioned, is_sharded

@@ -4,8 +4,9 @@ import threading
 import time
 from typing import Any
 
-from gradientmail.backend.torch.chunks import torch
-from gradientmail.events import Event, ParametersNotFinite, TaskFailed
+from gradientmail.arithmetic import accelerator
+from gradientmail.backend.torch.framework import torch
+from gradientmail.events import Event, FeatureOff, ParametersNotFinite, TaskFailed
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
@@ -82,6 +83,8 @@ class Sessions:
         if isinstance(event, TaskFailed):
             self.failure = self.failure or f"{event.task} failed: {event.error}"
             self.abort()
+        elif isinstance(event, FeatureOff) and event.subject == accelerator.SUBJECT:
+            self.failure = self.failure or event.detail
         elif isinstance(event, ParametersNotFinite):
             self.failure = self.failure or f"{', '.join(event.tensors)} became NaN or infinite"
             self.abort()

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.torch.framework import torch
 from gradientmail.commands.devices import lockstep, loop, tensors
 from gradientmail.commands.devices.base import DeviceFault, Sessions
 from gradientmail.commands.devices.report import DeviceReport, versions_for

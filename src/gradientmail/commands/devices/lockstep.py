@@ -10,8 +10,8 @@ import math
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
-from gradientmail.backend.torch.chunks import Tensor, torch
-from gradientmail.backend.torch.device import TorchDeviceBackend
+from gradientmail.backend.torch.backend import TorchDeviceBackend
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.commands.runs.records import read_records
 from gradientmail.features.metrics.fields import LOSS
@@ -56,7 +56,6 @@ CASES = {
 }
 CUDA_CASES = {
     "stage_on_device=False": replace(CASES["slices, buffers"], stage_on_device=False),
-    # With a commit_dtype, the host reads a buffer's mean straight after the device has written it.
     "TorchDeviceBackend": Case(
         algorithm=replace(ALGORITHM, commit_dtype="F32"), buffers=("row",), merges_on_device=True
     ),

@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.session.align import align

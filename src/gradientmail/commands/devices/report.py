@@ -5,7 +5,7 @@ import subprocess
 from dataclasses import dataclass
 
 import gradientmail
-from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.torch.framework import torch
 from gradientmail.commands.stores.examination import Finding
 
 OPTIONAL = ("bfloat16", "float16", "stage_on_device=False", "TorchDeviceBackend")

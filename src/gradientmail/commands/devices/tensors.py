@@ -4,7 +4,7 @@ import math
 from contextlib import suppress
 
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.commands.devices.base import DeviceFault, Workload
 
 ELEMENTS = 2**24
@@ -62,10 +62,11 @@ class _Copies:
         self._stage_on_device = stage_on_device
         self._weight = model["weight"].data
         self._parameters = backend.bind(model)
-        if not stage_on_device:
-            self._parameters.spare_device()
-        buffer = backend.pool().take(self._weight.nbytes)
-        self._host = backend.array(buffer, "F32", (ELEMENTS,))
+        if stage_on_device:
+            self._parameters.use_free_memory()
+        buffers = (backend.pool().take(self._weight.nbytes) for _ in range(2))
+        self._host, other = (backend.array(buffer, "F32", (ELEMENTS,)) for buffer in buffers)
+        self._next = {"weight": other.fill_(-1.0)}
         self._arrays = {"weight": self._host}
 
     def take_snapshot(self, value: float) -> None:
@@ -90,8 +91,7 @@ class _Copies:
         self._workload.enqueue()
         self._parameters.apply(staged)
         del staged
-        self._host[0] = -1.0  # filling all of it could outlast the workload
-        self._parameters.stage(self._arrays)
+        self._parameters.stage(self._next)
         self._expect("a commit on a busy GPU", self._weight.cpu(), value)
 
     def _expect(self, what: str, found: Tensor, value: float) -> None:

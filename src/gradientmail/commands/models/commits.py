@@ -35,7 +35,7 @@ class CommittedModel:
         self._wanted = wanted
         self._commit_log = CommitLog(exchange, len(run.fragments))
         self._commit_reader = CommitReader(
-            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend(), inline
+            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend.device, inline
         )
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""
@@ -152,7 +152,7 @@ def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:
     """A mean of unit vectors, scaled to length 1 as ``align`` does."""
     import numpy as np
 
-    from gradientmail.backend.numpy.chunks import DTYPES
+    from gradientmail.arithmetic.numpy.arrays import DTYPES
 
     values = np.frombuffer(data, DTYPES[spec.dtype]).astype(np.float64)
     scaled = values / max(math.hypot(*values), 1e-12)

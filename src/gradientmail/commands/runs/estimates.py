@@ -11,13 +11,8 @@ from gradientmail.events.base import counted, shown_bytes
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.timing.costs import EGRESS
 
-STAGED_FRAGMENTS = 3
-"""A GPU holds up to two incoming fragments, and the copy of an outgoing one."""
-
-
-def gpu_bytes(workload: PlannedRun) -> int:
-    """The GPU memory that a node of one rank needs in addition to its training's."""
-    return STAGED_FRAGMENTS * max(part.theta for part in workload.costs.parts)
+GPU_BYTES = 2**29
+"""A node takes at most about this much of a GPU's memory, whatever the model's size."""
 
 
 def job_intervals(workload: PlannedRun, steps: int) -> float:
@@ -52,7 +47,7 @@ def as_fields(
         "link_megabits": {"follower": follower, "closer": aggregator},
         "monthly_dollars": costs,
         "memory": asdict(memory),
-        "gpu_bytes": gpu_bytes(workload),
+        "gpu_bytes": GPU_BYTES,
     }
 
 
@@ -83,8 +78,8 @@ def as_lines(
     fragments = counted(workload.fragments, "fragment")
     yield f"\n{where}, with {fragments} of {workload.dtype}: {memory}."
     yield (
-        f"On a GPU it also needs up to {shown_bytes(gpu_bytes(workload))} of that GPU's memory, "
-        "unless stage_on_device=False."
+        f"On a GPU it also uses up to {shown_bytes(GPU_BYTES)} of that GPU's memory, "
+        "if training leaves it free."
     )
 
 

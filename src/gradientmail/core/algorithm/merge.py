@@ -9,7 +9,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail.backend.base import Backend, Combination
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import Combination
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
 from gradientmail.core.algorithm.tensor_deltas import Delta, TensorDeltas
 from gradientmail.utils.buffers import Take
@@ -31,7 +33,7 @@ class Merge:
 
     rule: MergeRule
     deltas: Sequence[Delta]
-    backend: Backend
+    device: Device
     take: Take
     """Supplies the accumulator of each tensor."""
 
@@ -39,11 +41,11 @@ class Merge:
         self,
         specs: Sequence[TensorSpec],
         use: Callable[[TensorSpec, Combination], object],
-        spare: Mapping[str, memoryview] | None = None,
+        spare: Mapping[str, Stored] | None = None,
     ) -> Mapping[str, float]:
         """Pass each merged tensor to ``use``, on any thread. Return the argument of ``cosine``.
 
-        A tensor that has an F32 buffer in ``spare`` is summed there, which saves a buffer.
+        A tensor that has an F32 tensor in ``spare`` is summed there, which saves a buffer.
         """
 
         def merge_tensor(spec: TensorSpec) -> float:
@@ -63,8 +65,8 @@ class Merge:
         mean = math.fsum(products.values()) / (learners * (learners - 1))
         return min(max(mean, -1.0), 1.0)
 
-    def _deltas_of(self, spec: TensorSpec, spare: memoryview | None) -> TensorDeltas:
-        return TensorDeltas(spec, self.deltas, self.backend, self.take, spare)
+    def _deltas_of(self, spec: TensorSpec, spare: Stored | None) -> TensorDeltas:
+        return TensorDeltas(spec, self.deltas, self.device, self.take, spare)
 
     def _is_direct(self, spec: TensorSpec) -> bool:
         """Whether a tensor gets the weighted mean in place of the rule, since it has one element.

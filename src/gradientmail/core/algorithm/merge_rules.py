@@ -9,13 +9,13 @@ Once the norms are known, both formulas are linear in the tensors. With ``pᵢ =
 ``αᵢ = pᵢ / max(‖vᵢ‖, 1e-12)`` and ``S = Σ αᵢ·vᵢ``, RDA is ``Δ = (Σ pᵢ‖vᵢ‖ / max(‖S‖, 1e-12)) · S``.
 
 A rule is a frozen dataclass with the members of ``MergeRule``. The manifest stores its ``kind`` and
-its fields. Its one method returns Δ as pairs of a factor and an array, which the outer step sums.
+its fields. Its one method returns Δ as pairs of a factor and a tensor, which the outer step sums.
 """
 
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
-from gradientmail.backend.base import Combination
+from gradientmail.arithmetic.operations import Combination
 from gradientmail.core.algorithm import option_checks
 from gradientmail.core.algorithm.tensor_deltas import EPSILON, DeltaSum, TensorDeltas
 
@@ -39,7 +39,7 @@ class WeightedMean:
     def merge(self, deltas: TensorDeltas) -> Combination:
         """Merge the deltas of one tensor."""
         mean = deltas.sum(deltas.mean_factors())
-        return ((mean.factor, mean.array),)
+        return ((mean.factor, mean.tensor),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,4 +69,4 @@ def at_mean_norm(direction: DeltaSum, deltas: TensorDeltas) -> Combination:
     if direction.norm <= direction.rounding_error:  # noise must not be scaled up to full length
         return ()
     factor = direction.factor * deltas.mean_norm * deltas.headroom() / max(direction.norm, EPSILON)
-    return ((factor, direction.array),)
+    return ((factor, direction.tensor),)

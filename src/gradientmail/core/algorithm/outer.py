@@ -10,42 +10,56 @@ against the direction in which the node has moved.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 
-from gradientmail.backend.base import Array, Backend, Combination
-from gradientmail.core.algorithm.precision import (
-    LARGEST,
-    QUANTIZED,
-    encode_difference,
-    encode_tensors,
-    format_of,
-    fp32_array,
-    largest,
-    scale_name,
-    theta_is_master,
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.formulas import clamped
+from gradientmail.arithmetic.library import Array
+from gradientmail.arithmetic.operations import (
+    Combination,
+    add,
+    clamp,
+    combined,
+    convert,
+    fill,
+    subtract,
 )
-from gradientmail.utils.buffers import Take
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.core.algorithm.precision import LARGEST, largest, theta_is_master
 from gradientmail.utils.pool import each_tensor
 from gradientmail.utils.schema import TensorSpec
 
 
+def nesterov(
+    delta: Array, momentum: Array | None, master: Array, *, beta: float, lr: float
+) -> tuple[Array, Array]:
+    """Return the new momentum and the new master. A ``momentum`` of None is zero."""
+    momentum = delta if momentum is None else momentum * beta + delta
+    return momentum, (momentum * beta + delta) * -lr + master
+
+
 @dataclass(frozen=True, slots=True)
 class FragmentState:
-    """A committed version of one fragment. Its arrays have the same names as in the payloads.
+    """A committed version of one fragment. Its tensors have the same names as in the payloads.
 
     ``theta`` holds the parameters in their own dtypes. ``outer`` holds ``momentum.<name>``, and
     also ``master.<name>`` unless theta is itself the master (the unrounded fp32 value). For the
     initial version, ``outer`` is empty: the momentum is zero, and theta serves as the master.
     """
 
-    theta: Mapping[str, Array]
-    outer: Mapping[str, Array]
+    theta: Mapping[str, Stored]
+    outer: Mapping[str, Stored]
 
-    def momentum(self, name: str) -> Array | None:
+    def momentum(self, name: str) -> Stored | None:
         """The fp32 momentum of a parameter, None for zero."""
         return self.outer.get(f"momentum.{name}")
 
-    def master(self, name: str) -> Array:
+    def read_momentum(self, chunk: Chunk, name: str) -> Array:
+        """A chunk of a parameter's momentum, also if that is zero."""
+        momentum = self.momentum(name)
+        return combined(chunk, ()) if momentum is None else chunk.read(momentum)
+
+    def master(self, name: str) -> Stored:
         """The parameter as the outer step reads it: its fp32 master, or theta."""
         return self.outer.get(f"master.{name}", self.theta[name])
 
@@ -54,8 +68,8 @@ class FragmentState:
 class Transition:
     """The inputs and outputs of an outer step, from one version of a fragment to the next.
 
-    ``new.theta`` holds the fragment's arrays, and ``new.outer`` those of ``outer_specs``. If
-    commits carry an update, ``update`` holds the arrays of ``update_specs``.
+    ``new.theta`` holds the fragment's tensors, and ``new.outer`` those of ``outer_specs``. If
+    commits carry an update, ``update`` holds the tensors of ``update_specs``.
 
     ``final`` means that all snapshots of the round come from nodes that are leaving. The step is
     then simply ``master − Δ``, and the momentum stays unchanged.
@@ -66,7 +80,7 @@ class Transition:
     old: FragmentState
     deltas: Mapping[str, Combination]
     new: FragmentState
-    update: Mapping[str, Array]
+    update: Mapping[str, Stored]
     final: bool
 
 
@@ -78,130 +92,89 @@ class OuterStep:
     momentum: float
     commit_dtype: str | None
 
-    def __call__(
-        self, backend: Backend, specs: Sequence[TensorSpec], change: Transition, take: Take
-    ) -> tuple[str, ...]:
-        """Write the next version of the parameters ``specs`` of a fragment.
+    def __call__(self, device: Device, spec: TensorSpec, change: Transition) -> bool:
+        """Write one parameter's momentum and master, then its update and Θ.
 
         Values that overflow their dtype are clamped, so finite contributions never make parameters
-        infinite. Returns the names of the clamped parameters.
+        infinite. Returns False if any were.
         """
-        clamped = []
-        for spec in specs:
-            fits = self._step(backend, spec, change, take)
-            if not fits:
-                clamped.append(spec.name)
-        return tuple(clamped)
-
-    def _step(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> bool:
-        """Write the momentum and the master, then the update and Θ. Return whether all fit."""
         name = spec.name
-        new = change.new
-        fits = self._move(backend, spec, change)
-        if not fits:
-            backend.clamp(new.outer[f"momentum.{name}"], LARGEST["F32"])
-            backend.clamp(new.master(name), LARGEST["F32"])
+        momentum = change.new.outer[f"momentum.{name}"]
+        master = change.new.master(name)
+
+        def move(chunk: Chunk) -> bool:
+            new_momentum, new_master = self.moved(chunk, spec, change)
+            fits = chunk.is_finite(new_master)  # if so, the momentum is too
+            if not fits:
+                new_momentum = clamped(chunk.xp, new_momentum, LARGEST["F32"])
+                new_master = clamped(chunk.xp, new_master, LARGEST["F32"])
+            chunk.write(momentum, new_momentum)
+            chunk.write(master, new_master)
+            return fits
+
+        fits = all(each_chunk(device, move, spec.count))
         if theta_is_master(spec, self.commit_dtype):
             return fits
-        if self.commit_dtype is not None:
-            self._commit_update(backend, spec, change, take)
-        else:
-            backend.encode(new.master(name), spec.dtype, new.theta[name], None)
         # After a clamped master, theta may be finite: encoding saturates instead of overflowing.
-        if fits and backend.is_finite(new.theta[name]):
+        if self._write_theta(device, name, change) and fits:
             return True
-        self._clamp_theta(backend, spec, change, take)
+        self._clamp_theta(device, spec, change)
         return False
 
-    def _move(self, backend: Backend, spec: TensorSpec, change: Transition) -> bool:
-        """Write the momentum and the master. Return whether they are finite."""
+    def moved(self, chunk: Chunk, spec: TensorSpec, change: Transition) -> tuple[Array, Array]:
+        """Return a chunk of the new momentum and of the new master."""
+        delta = combined(chunk, change.deltas[spec.name])
+        master = chunk.read(change.old.master(spec.name))
         if change.final:
-            return self._final_step(backend, spec.name, change, change.old.master(spec.name))
-        return self._nesterov_step(backend, spec.name, change)
+            return change.old.read_momentum(chunk, spec.name), master - delta
+        stored = change.old.momentum(spec.name)
+        momentum = None if stored is None else chunk.read(stored)
+        return nesterov(delta, momentum, master, beta=self.momentum, lr=self.lr)
 
-    def _clamp_theta(
-        self, backend: Backend, spec: TensorSpec, change: Transition, take: Take
-    ) -> None:
+    def _write_theta(self, device: Device, name: str, change: Transition) -> bool:
+        """Round the master, or encode its change and add that to Θ. Return whether Θ is finite."""
+        master = change.new.master(name)
+        if self.commit_dtype is None:
+            return convert(device, master, change.new.theta[name])
+        theta = change.old.theta[name]
+        update = change.update[name]
+        has_update = subtract(device, master, theta, update, is_exact=True)
+        return has_update and add(device, theta, update, change.new.theta[name])
+
+    def _clamp_theta(self, device: Device, spec: TensorSpec, change: Transition) -> None:
         """Clamp the update and theta to their largest finite values.
 
         A node that rebuilds theta from the update may then get a different hash. In that case it
         fetches theta instead.
         """
-        old = change.old
-        new = change.new
+        name = spec.name
         if self.commit_dtype is not None:
-            difference = fp32_array(backend, spec, take)
-            backend.subtract(new.master(spec.name), old.theta[spec.name], difference)
-            backend.clamp(difference, largest(format_of(spec, self.commit_dtype)))
-            named = {spec.name: difference}
-            encode_tensors(backend, named, [spec], self.commit_dtype, change.update)
-            self._apply(backend, spec, change, take)
-        backend.clamp(new.theta[spec.name], LARGEST[spec.dtype])
+            theta = change.old.theta[name]
+            update = change.update[name]
+            write_clamped_update(
+                device, change.new.master(name), theta, update, largest(update.dtype)
+            )
+            add(device, theta, update, change.new.theta[name])
+        clamp(device, change.new.theta[name], LARGEST[spec.dtype])
 
-    def _nesterov_step(self, backend: Backend, name: str, change: Transition) -> bool:
-        """Take the step. Return whether the new master is finite; if so, the momentum is too."""
-        return backend.nesterov(
-            change.deltas[name],
-            change.old.momentum(name),
-            change.old.master(name),
-            beta=self.momentum,
-            lr=self.lr,
-            new_momentum=change.new.outer[f"momentum.{name}"],
-            new_master=change.new.master(name),
-        )
 
-    def _final_step(self, backend: Backend, name: str, change: Transition, start: Array) -> bool:
-        """Write ``start − Δ`` as the new master, and keep the momentum.
+def write_clamped_update(
+    device: Device, master: Stored, theta: Stored, update: Stored, limit: float
+) -> None:
+    """Write ``master − theta`` into ``update``, within [−limit, limit]."""
 
-        Return whether the master is finite.
-        """
-        momentum = change.new.outer[f"momentum.{name}"]
-        old_momentum = change.old.momentum(name)
-        backend.combine(change.deltas[name], momentum)  # holds Δ until the old value is copied
-        backend.subtract(start, momentum, change.new.master(name))
-        backend.combine(() if old_momentum is None else ((1.0, old_momentum),), momentum)
-        return backend.is_finite(change.new.master(name))
+    def difference(chunk: Chunk) -> Array:
+        return clamped(chunk.xp, chunk.read(master) - chunk.read(theta), limit)
 
-    def _commit_update(
-        self, backend: Backend, spec: TensorSpec, change: Transition, take: Take
-    ) -> None:
-        """Encode the update and add it to the old Θ. The master itself stays unrounded."""
-        master = {spec.name: change.new.master(spec.name)}
-        encode_difference(
-            backend, master, change.old.theta, [spec], self.commit_dtype, change.update, take
-        )
-        self._apply(backend, spec, change, take)
-
-    def _apply(self, backend: Backend, spec: TensorSpec, change: Transition, take: Take) -> None:
-        old = change.old.theta
-        new = change.new.theta
-        apply_update(backend, [spec], old, change.update, self.commit_dtype, new, take)
+    fill(device, update, difference, is_exact=True)
 
 
 def apply_update(
-    backend: Backend,
+    device: Device,
     specs: Sequence[TensorSpec],
-    theta: Mapping[str, Array],
-    update: Mapping[str, Array],
-    commit_dtype: str | None,
-    out: Mapping[str, Array],
-    take: Take,
+    theta: Mapping[str, Stored],
+    update: Mapping[str, Stored],
+    out: Mapping[str, Stored],
 ) -> None:
-    """Write ``theta + decoded update`` into ``out``, in the parameters' dtypes.
-
-    Every node gets the same bytes.
-    """
-
-    def apply(spec: TensorSpec) -> None:
-        old = theta[spec.name]
-        data = update[spec.name]
-        new = out[spec.name]
-        encoding = format_of(spec, commit_dtype)
-        if encoding in QUANTIZED:
-            scale = update[scale_name(spec.name)]
-            make_scratch = partial(fp32_array, backend, spec, take)
-            backend.add_decoded(old, data, encoding, scale, new, make_scratch)
-        else:
-            backend.add(old, data, new)
-
-    each_tensor(apply, specs)
+    """Write ``theta + update`` into ``out``. Every node gets the same bytes."""
+    each_tensor(lambda x: add(device, theta[x.name], update[x.name], out[x.name]), specs)

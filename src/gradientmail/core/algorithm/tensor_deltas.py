@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 
-from gradientmail.backend.base import Array, Backend
-from gradientmail.core.algorithm.precision import Encoded, format_of, fp32_array
-from gradientmail.utils.buffers import HOST, Take
-from gradientmail.utils.pool import each_piece
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.formulas import weighted_sums
+from gradientmail.arithmetic.stored import Stored, blank
+from gradientmail.utils.buffers import Take
 from gradientmail.utils.schema import TensorSpec
 
 NOISE = 2.0**-23
@@ -21,7 +22,7 @@ EPSILON = 1e-12
 class Delta:
     """One node's finite pseudo-gradient for a whole fragment, still encoded as it was uploaded."""
 
-    tensors: Encoded
+    tensors: Mapping[str, Stored]
     squares: Mapping[str, float]
     """The sum of squares of each tensor."""
     weight: float
@@ -34,13 +35,11 @@ class Delta:
 
 @dataclass(frozen=True, slots=True)
 class DeltaSum:
-    """A weighted sum of one tensor's pseudo-gradients. Its value is ``factor · array``."""
+    """A weighted sum of one tensor's pseudo-gradients. Its value is ``factor · tensor``."""
 
     factor: float
-    array: Array
-    buffer: memoryview | None
-    """The F32 bytes of ``array``, which a rule may change. In a round of one delta it is None,
-    since ``array`` is then that delta itself."""
+    tensor: Stored
+    """An F32 tensor that a rule may change. In a round of one delta, it is that delta itself."""
     norm: float
     rounding_error: float
     """If ``norm`` is no greater than this, the deltas have canceled."""
@@ -56,18 +55,18 @@ class TensorDeltas:
         self,
         spec: TensorSpec,
         deltas: Sequence[Delta],
-        backend: Backend,
+        device: Device,
         take: Take,
-        spare: memoryview | None = None,
+        spare: Stored | None = None,
     ) -> None:
         """The first ``sum`` is written into ``spare``, if it is given, instead of a new buffer."""
         self.spec = spec
-        self.backend = backend
-        self.take = take
-        """Returns a buffer of this many bytes, for a result."""
+        self.device = device
+        self._take = take
         self.learners = len(deltas)
         """The number of deltas in the round, including those that are zero for this tensor."""
         self._nonzero = [delta for delta in deltas if delta.squares[spec.name]]
+        self.tensors = [delta.tensors[spec.name] for delta in self._nonzero]
         self._pair_products: float | None = None
         self._spare = spare
 
@@ -91,31 +90,28 @@ class TensorDeltas:
         """Return a factor just below 1 if rounding up might give infinity, and otherwise 1."""
         return 1.0 - (self.learners + 4) * NOISE if self.mean_norm >= 2.0**127 else 1.0
 
-    def piece(self, number: int, start: int, stop: int) -> Array:
-        """Read the flat elements of one delta from ``start``, a multiple of 32, to ``stop``."""
-        return self._nonzero[number].tensors.piece(self.backend, self.spec, start, stop, HOST.take)
-
     def sum(self, factors: Sequence[float]) -> DeltaSum:
-        """Sum the deltas, each times its factor. They are decoded one piece at a time."""
+        """Sum the deltas, each times its factor. They are decoded one chunk at a time."""
         rounding_error = (self.learners + 1) * NOISE * math.sumprod(factors, self.norms)
         if self.learners == 1:
             (factor,) = factors
-            array = self._nonzero[0].tensors.whole(self.backend, self.spec, self.take)
-            return DeltaSum(factor, array, None, factor * self.norms[0], rounding_error)
+            return DeltaSum(factor, self.tensors[0], factor * self.norms[0], rounding_error)
 
-        buffer = self._spare or self.take(4 * self.spec.count)
-        self._spare = None
-        array = self.backend.array(buffer, "F32", self.spec.shape)
-        write_sum = self._sum_two if len(self._nonzero) == 2 else self._sum_many
-
-        def sum_piece(start: int, stop: int) -> tuple[float, float]:
-            out = self.backend.array(buffer[4 * start : 4 * stop], "F32", (stop - start,))
-            pair_products = write_sum(factors, start, stop, out)
-            return self.backend.sum_of_squares(out), pair_products
-
-        squares, pair_products = zip(*each_piece(sum_piece, self.spec.count), strict=True)
+        out = self._blank()
+        write_sum = partial(
+            self._sum_two if len(self.tensors) == 2 else self._sum_many, factors, out
+        )
+        squares, pair_products = zip(*each_chunk(self.device, write_sum, out.size), strict=True)
         self._pair_products = math.fsum(pair_products)
-        return DeltaSum(1.0, array, buffer, math.sqrt(math.fsum(squares)), rounding_error)
+        return DeltaSum(1.0, out, math.sqrt(math.fsum(squares)), rounding_error)
+
+    def _blank(self) -> Stored:
+        """Return a tensor for a sum, which a device may have to read and write several times."""
+        if self.device.take is not None:
+            return blank(self.spec.count, self.device.take)
+        spare = self._spare
+        self._spare = None
+        return spare or blank(self.spec.count, self._take)
 
     def pair_products(self) -> float:
         """Return this tensor's part of ``Σ uᵢ·uⱼ`` over all ``i ≠ j``, for the round's cosine.
@@ -126,26 +122,21 @@ class TensorDeltas:
             self.sum(self.shares)
         return self._pair_products or 0.0
 
-    def _sum_two(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
-        """Write a piece of the sum of two deltas. Return its part of ``pair_products``."""
+    def _sum_two(self, factors: Sequence[float], out: Stored, chunk: Chunk) -> tuple[float, float]:
+        """Write a chunk of two deltas' sum. Return its squares, and its part of the products."""
         first, second = self._nonzero
-        x = self.piece(0, start, stop)
-        y = self.piece(1, start, stop)
-        self.backend.combine(((factors[0], x), (factors[1], y)), out)
-        return 2 * self.backend.dot(x, y) / first.norm / second.norm
+        x, y = map(chunk.read, self.tensors)
+        [total] = weighted_sums((x, y), [factors])
+        chunk.write(out, total)
+        return chunk.dot(total, total), 2 * chunk.dot(x, y) / first.norm / second.norm
 
-    def _sum_many(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
-        """Write a piece of the sum of all deltas. Return its part of ``pair_products``."""
-        backend = self.backend
-        piece = replace(self.spec, shape=(stop - start,))
-        blank = partial(fp32_array, backend, piece, HOST.take)
-        terms = [delta.tensors.arrays(backend, piece, start) for delta in self._nonzero]
-        dtype = format_of(piece, self._nonzero[0].tensors.dtype)
+    def _sum_many(self, factors: Sequence[float], out: Stored, chunk: Chunk) -> tuple[float, float]:
+        """Write a chunk of all deltas' sum. Return its squares, and its part of the products."""
         unit_factors = [1 / delta.norm for delta in self._nonzero]
-        unit_sum = blank()
-        backend.sum_decoded(terms, dtype, ((factors, out), (unit_factors, unit_sum)), blank)
-        products = backend.sum_of_squares(unit_sum)
-        if start == 0:  # the terms with i = j are known only for the whole tensor
+        total, unit_sum = chunk.weighted_sums(self.tensors, (factors, unit_factors))
+        chunk.write(out, total)
+        products = chunk.dot(unit_sum, unit_sum)
+        if chunk.start == 0:  # the terms with i = j are known only for the whole tensor
             name = self.spec.name
             products -= math.fsum(delta.squares[name] / delta.norm**2 for delta in self._nonzero)
-        return products
+        return chunk.dot(total, total), products

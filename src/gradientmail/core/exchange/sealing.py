@@ -44,3 +44,8 @@ class PayloadBuffer:
 
     buffer: memoryview
     layout: PayloadLayout
+
+    def data(self, name: str) -> memoryview:
+        """The bytes of one tensor."""
+        slot = self.layout.slots[name]
+        return self.buffer[slot.start : slot.stop]

@@ -6,15 +6,15 @@ them against the record's digest.
 
 from dataclasses import dataclass
 
-from gradientmail.backend.base import Backend
+from gradientmail.arithmetic.device import Device
 from gradientmail.core.algorithm.outer import apply_update
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Ref, RoundRecord
-from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.run import Fragment, Run
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.mailbox.download import Download
 from gradientmail.utils.clock import Offload
@@ -37,7 +37,7 @@ class CommitReader:
     run: Run
     exchange: Exchange
     payloads: PayloadCache
-    backend: Backend
+    device: Device
     offload: Offload
 
     async def read(
@@ -87,16 +87,8 @@ class CommitReader:
         return payload
 
     def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
-        backend = self.backend
-        take = self.payloads.take
-        buffer = fragment.theta.blank(take)
-        apply_update(
-            backend,
-            fragment.specs,
-            payload_arrays(backend, base),
-            payload_arrays(backend, update),
-            self.run.algorithm.commit_dtype,
-            arrays_over(backend, buffer, fragment.theta),
-            take,
-        )
-        return buffer
+        new = PayloadBuffer(fragment.theta.blank(self.payloads.take), fragment.theta)
+        theta = fragment.theta_in(base)
+        out = fragment.theta_in(new)
+        apply_update(self.device, fragment.specs, theta, fragment.update_in(update), out)
+        return new.buffer

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from gradientmail.arithmetic.device import Device
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
@@ -38,8 +39,8 @@ class Context:
     versions: Versions
     backend: Backend
     """The backend of the model, and of all arrays that go into it or come from it."""
-    arithmetic: Backend
-    """The backend for background arithmetic. The aggregator uses the one passed to ``Session``."""
+    device: Device
+    """Computes the rounds."""
     clock: Clock
     offload: Offload
     """Runs tensor computations on a worker thread, off the event loop."""

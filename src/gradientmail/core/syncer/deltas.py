@@ -1,23 +1,17 @@
 """Computes a snapshot's pseudo-gradient (delta): the last commit minus the node's parameters."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from gradientmail.backend.base import Array
-from gradientmail.core.algorithm.precision import (
-    LARGEST_QUANTIZED,
-    encode_difference,
-    format_of,
-    fp32_array,
-    scale_name,
-)
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import subtract
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.core.learner.shared_state import Outgoing
-from gradientmail.core.run import Fragment, arrays_over, payload_arrays
 from gradientmail.core.syncer.context import Context
 from gradientmail.utils.pool import each_tensor
-
-type Arrays = Mapping[str, Array]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,45 +38,38 @@ def make_delta(context: Context, outgoing: Outgoing, *, spares_copy: bool) -> De
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
     aggregator would reject it.
     """
-    backend = context.arithmetic
-    dtype = context.run.algorithm.delta_dtype
+    device = context.device
     fragment = context.run.fragments[outgoing.fragment]
-    anchor = payload_arrays(backend, outgoing.anchor.payload)
-    theta = arrays_over(backend, outgoing.copy.buffer, fragment.theta)
+    anchor = fragment.theta_in(outgoing.anchor.payload)
+    theta = fragment.theta_in(PayloadBuffer(outgoing.copy.buffer, fragment.theta))
     buffer = outgoing.copy.buffer
-    out = theta
-    if dtype is not None or spares_copy:
+    if context.run.algorithm.delta_dtype is not None or spares_copy:
         buffer = fragment.delta.blank(context.payloads.take)
-        out = arrays_over(backend, buffer, fragment.delta)
+    out = fragment.delta_in(PayloadBuffer(buffer, fragment.delta))
+
+    def each_difference[T](write: Callable[..., T], right: Mapping[str, Stored]) -> dict[str, T]:
+        return each_tensor(
+            lambda x: write(device, anchor[x.name], right[x.name], out[x.name]), fragment.specs
+        )
+
+    squares = None
     if fragment.is_quantized:
-        return DeltaPayload(buffer, None, _quantize(context, fragment, anchor, theta, out))
-    squares = each_tensor(
-        lambda spec: backend.subtract_squares(anchor[spec.name], theta[spec.name], out[spec.name]),
-        fragment.specs,
-    )
-    not_finite = tuple(name for name, square in squares.items() if not math.isfinite(square))
+        finite = each_difference(subtract, theta)
+    else:
+        squares = each_difference(_subtract_and_measure, theta)
+        finite = {name: math.isfinite(square) for name, square in squares.items()}
+    not_finite = tuple(name for name, is_finite in finite.items() if not is_finite)
     if not_finite:
-        for name, array in out.items():
-            backend.subtract(anchor[name], anchor[name], array)
+        each_difference(subtract, anchor)
     return DeltaPayload(buffer, None if not_finite else squares, not_finite)
 
 
-def _quantize(
-    context: Context, fragment: Fragment, anchor: Arrays, theta: Arrays, out: Arrays
-) -> tuple[str, ...]:
-    """Write the quantized delta into ``out``; return the tensors that are not finite."""
-    backend = context.arithmetic
-    dtype = context.run.algorithm.delta_dtype
-    take = context.payloads.take
-    not_finite = encode_difference(backend, anchor, theta, fragment.specs, dtype, out, take)
-    for spec in fragment.specs:  # a value that rounds up to 2**128 is infinite once decoded
-        if format_of(spec, dtype) == "F8_E4M3":
-            scale = out[scale_name(spec.name)]
-            if float(scale) >= LARGEST_QUANTIZED / 2**7:
-                decoded = fp32_array(backend, spec, take)
-                backend.decode(out[spec.name], "F8_E4M3", scale, decoded)
-                if not backend.is_finite(decoded):
-                    not_finite.append(spec.name)
-    if not_finite:
-        encode_difference(backend, anchor, anchor, fragment.specs, dtype, out, take)
-    return tuple(dict.fromkeys(not_finite))
+def _subtract_and_measure(device: Device, left: Stored, right: Stored, out: Stored) -> float:
+    """Write ``out = left − right``, and return its sum of squares."""
+
+    def write(chunk: Chunk) -> float:
+        chunk.write(out, chunk.read(left) - chunk.read(right))
+        rounded = chunk.read(out)
+        return chunk.dot(rounded, rounded)
+
+    return sum(each_chunk(device, write, out.size), 0.0)

@@ -31,8 +31,8 @@ class Settings:
     stop_timeout: float | None = None
     is_remote: bool = False
     """Whether requests go to a server, which may charge for them."""
-    merge_backend: Backend | None = None
-    """The backend for the rounds that this node closes, if the user has chosen one."""
+    backend: Backend | None = None
+    """The backend that computes the rounds, if the user has chosen one."""
     processes: tuple[str, ...] = ()
     """The ``process_tag`` of each of the node's ranks."""
     byte_scale: float = 1.0

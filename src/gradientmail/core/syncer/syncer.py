@@ -6,7 +6,6 @@ A session runs one syncer on an event loop of its own; the simulator runs many o
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
 
 from gradientmail.backend.base import Parameters
 from gradientmail.core.exchange import layout
@@ -49,10 +48,8 @@ class Syncer:
         self._own_deltas = OwnDeltas(context)
         self._plugins = plugins
         self._commits = plugins.commits(context, self._own_deltas)
-        merge_backend = self.settings.merge_backend or context.arithmetic
-        aggregator_context = replace(context, arithmetic=merge_backend)
         self.aggregator = Aggregator(
-            aggregator_context,
+            context,
             self._own_deltas,
             self._commits,
             plugins,

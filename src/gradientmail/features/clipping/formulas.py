@@ -18,11 +18,18 @@ tensors that most nodes train, or over its whole sync interval.
 import math
 from array import array
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from random import Random
 from statistics import median_high, median_low
 from typing import NamedTuple
 
-from gradientmail.backend.base import Array, Backend
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.formulas import scaled
+from gradientmail.arithmetic.library import Array
+from gradientmail.arithmetic.operations import dot, sum_of_squares
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.utils.schema import BLOCK
 
 CLIP_RATIO = 3.0
 """A delta is long, and is clipped, above this multiple of its expected norm."""
@@ -77,10 +84,11 @@ def whole_period(moves: Collection[Move]) -> Move:
     return longest._replace(norm=math.hypot(*(move.norm for move in moves)))
 
 
-def is_mere_decay(backend: Backend, delta: Array, theta: Array) -> bool:
+def is_mere_decay(device: Device, delta: Stored, theta: Stored) -> bool:
     """Whether ``delta`` only shrinks ``theta``, or is zero."""
-    norms = math.sqrt(backend.sum_of_squares(delta) * backend.sum_of_squares(theta))
-    return backend.sum_of_squares(delta) == 0 or backend.dot(delta, theta) > DECAY * norms
+    squares = sum_of_squares(device, delta)
+    norms = math.sqrt(squares * sum_of_squares(device, theta))
+    return squares == 0 or dot(device, delta, theta) > DECAY * norms
 
 
 def scale(ratio: float, persistence: float | None) -> float:
@@ -109,31 +117,39 @@ def next_reference(moves: Collection[Move], reference: Move | None) -> Move | No
     return max(median_low(moves), min(settled, reference or settled))
 
 
-def sketch(backend: Backend, tensors: Iterable[tuple[Array, int]], norm: float) -> bytes:
-    """A count sketch of a delta's direction, in signed bytes. It roughly keeps cosines.
+def sketch(device: Device, tensors: Iterable[Stored], norm: float) -> bytes:
+    """A count sketch of the direction of a delta's ``tensors``, in signed bytes.
 
-    ``tensors`` are the delta's arrays, each with its number of elements.
+    It roughly keeps cosines.
     """
-    signs = Random(0)
+    random = Random(0)
 
-    def fold(arrays: Iterable[tuple[Array, int]], width: int, factor: float) -> memoryview:
-        """Cut the arrays into rows of ``width``, and sum these with random signs."""
-        buffer = memoryview(bytearray(4 * width))
-        sums = backend.array(buffer, "F32", (width,))
-        for tensor, count in arrays:
-            for start in range(0, count, width):
-                size = min(width, count - start)
-                signed = factor if signs.random() < 0.5 else -factor
-                row = backend.part(tensor, start, start + size)
-                backend.accumulate(backend.part(sums, 0, size), row, keep=1.0, scale=signed)
-        return buffer
+    def fold(tensors: Iterable[Stored], width: int, factor: float) -> Array:
+        """Cut the tensors into rows of ``width``, and sum these with random signs."""
+        sums: list[Array] = []
+        for tensor in tensors:
+            rows = range(0, tensor.size, width)
+            signs = array("f", (1 if random.random() < 0.5 else -1 for _ in rows))
+            work = partial(_signed_rows, tensor, width, signs, factor)
+            sums += each_chunk(device, work, tensor.size, multiple=width * BLOCK)
+        return sum(sums)
 
-    # Folding twice needs far fewer calls of the backend than going straight to ``BUCKETS``.
-    width = BUCKETS**2
-    wide = backend.array(fold(tensors, width, factor=1 / norm), "F32", (width,))
-    buckets = fold([(wide, width)], BUCKETS, factor=1.0).cast("f")
+    # Two folds need far fewer random signs than one.
+    wide = fold(tensors, BUCKETS**2, factor=1 / norm)
+    buckets = fold([Stored("F32", wide.size, wide.data.cast("B"))], BUCKETS, factor=1.0).tolist()
     largest = max(map(abs, buckets)) or 1.0
     return array("b", (round(127 * bucket / largest) for bucket in buckets)).tobytes()
+
+
+def _signed_rows(
+    tensor: Stored, width: int, signs: "array[float]", factor: float, chunk: Chunk
+) -> Array:
+    """Sum a chunk's rows of ``width``, each times ``factor`` and its sign. The sum is NumPy's."""
+    values = scaled(chunk.read(tensor), factor)
+    rows = chunk.xp.pad(values, [(0, -values.shape[0] % width)]).reshape(-1, width)
+    own = memoryview(signs)[chunk.start // width :][: rows.shape[0]]
+    rows *= chunk.device.put(own.cast("B"), "F32").reshape(-1, 1)
+    return chunk.device.to_numpy(rows.sum(0))
 
 
 def cosine(first: bytes, second: bytes) -> float:

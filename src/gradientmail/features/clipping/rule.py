@@ -3,11 +3,9 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import override
 
 from gradientmail.core.exchange.records import Fields, Participant
-from gradientmail.core.run import payload_arrays
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
@@ -72,15 +70,10 @@ class Clipping(UpdateRule):
         # Neither weight decay nor a delta that nothing could be compared with is the usual one.
         self._usual = judging.usual if has_own_heads else judging.next_reference()
         for learner in judging.long:
-            whole = partial(
-                run.encoded(self._collector.payloads[learner]).whole, take=context.memory.take
-            )
-            tensors = (
-                (whole(context.arithmetic, spec), spec.count)
-                for spec in run.trained(self._fragment)
-            )
+            delta = self._fragment.delta_in(self._collector.payloads[learner])
+            tensors = [delta[spec.name] for spec in run.trained(self._fragment)]
             sketch = await context.offload(
-                guard.sketch, context.arithmetic, tensors, moves[learner].norm
+                guard.sketch, context.device, tensors, moves[learner].norm
             )
             self._verdicts[learner] = judging.judge(learner, sketch)
 
@@ -115,11 +108,10 @@ class Clipping(UpdateRule):
     def _most_train(self, spec: TensorSpec) -> bool:
         """Whether a tensor's median delta exceeds mere weight decay. Runs on a worker thread."""
         context = self._context
-        backend = context.arithmetic
         by_length = sorted(
             self._collector.payloads.values(), key=lambda held: (held.squares or {})[spec.name]
         )
         median = by_length[(len(by_length) - 1) // 2]
-        delta = context.run.encoded(median).whole(backend, spec, context.memory.take)
-        theta = payload_arrays(backend, context.versions.held(self._fragment.index))
-        return not guard.is_mere_decay(backend, delta, theta[spec.name])
+        delta = self._fragment.delta_in(median)
+        theta = self._fragment.theta_in(context.versions.held(self._fragment.index))
+        return not guard.is_mere_decay(context.device, delta[spec.name], theta[spec.name])

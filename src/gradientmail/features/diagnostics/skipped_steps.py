@@ -34,6 +34,7 @@ class SkippedSteps:
         self._batches = 0
         self._has_stepped = False
         self._found_inf: Any = None
+        self._reading: Any = None
         self._hook: Any = None
         self._skipped = 0
 
@@ -49,7 +50,7 @@ class SkippedSteps:
         self._batches += batches
         if self._batches < self._patience or self._first is None:
             return
-        is_stalled = not self._has_stepped or self._has_overflowed()
+        is_stalled = not self._has_stepped or self._had_overflowed()
         self._batches = 0
         self._has_stepped = False
         if is_stalled and self._hook is None and self._first.requires_grad:
@@ -62,6 +63,17 @@ class SkippedSteps:
             self._hook = None
             self._skipped = 0
             self._patience *= 2
+
+    def _had_overflowed(self) -> bool:
+        """Whether the last step was skipped or, rather than wait for a GPU, the last one known."""
+        if not hasattr(self._found_inf, "device"):
+            return self._has_overflowed()
+        from gradientmail.backend.torch.cuda import Reading
+
+        earlier = self._reading
+        self._reading = Reading(self._found_inf)
+        arrived = (one for one in (self._reading, earlier) if one and one.is_ready())
+        return bool(float(next(arrived, 0)))
 
     def _has_overflowed(self) -> bool:
         return self._found_inf is not None and bool(self._found_inf)

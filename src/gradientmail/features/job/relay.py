@@ -2,7 +2,7 @@
 
 from typing import override
 
-from gradientmail.backend.compiler import COMPILER
+from gradientmail.arithmetic.numpy.compiler import COMPILER
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Attachment

@@ -13,7 +13,9 @@ from collections.abc import Container
 from dataclasses import dataclass
 from typing import override
 
-from gradientmail.backend.base import Backend
+from gradientmail.arithmetic.chunks import Chunk
+from gradientmail.arithmetic.library import Array
+from gradientmail.arithmetic.operations import combined
 from gradientmail.core.algorithm.outer import OuterStep, Transition
 from gradientmail.core.algorithm.precision import format_of, theta_is_master
 from gradientmail.utils.schema import TensorSpec
@@ -33,10 +35,19 @@ class MeanStep(OuterStep):
     """An outer step whose result is the learners' mean. It needs η = 1 and β = 0."""
 
     @override
-    def _move(self, backend: Backend, spec: TensorSpec, change: Transition) -> bool:
-        if self._starts_from_theta(spec):
-            return self._mean_step(backend, spec.name, change)
-        return super()._move(backend, spec, change)
+    def moved(self, chunk: Chunk, spec: TensorSpec, change: Transition) -> tuple[Array, Array]:
+        """Return ``Θ − Δ`` as the new master.
+
+        With β = 0, no later step depends on the momentum. It is set to how far the master moved,
+        as in a Nesterov step with β = 0, because ``verify`` compares the two.
+        """
+        if not self._starts_from_theta(spec):
+            return super().moved(chunk, spec, change)
+        delta = combined(chunk, change.deltas[spec.name])
+        theta = chunk.read(change.old.theta[spec.name])
+        if change.final:
+            return change.old.read_momentum(chunk, spec.name), theta - delta
+        return chunk.read(change.old.master(spec.name)) - theta + delta, theta - delta
 
     def _starts_from_theta(self, spec: TensorSpec) -> bool:
         """Whether the step must subtract the delta from the old Θ, and not from the old master.
@@ -48,23 +59,6 @@ class MeanStep(OuterStep):
         if theta_is_master(spec, self.commit_dtype):
             return False
         return self.commit_dtype is None or format_of(spec, self.commit_dtype) == "F32"
-
-    def _mean_step(self, backend: Backend, name: str, change: Transition) -> bool:
-        """Write ``Θ − Δ`` as the new master. Return whether it is finite.
-
-        With β = 0, no later step depends on the momentum. It is set to how far the master moved,
-        as in a Nesterov step with β = 0, because ``verify`` compares the two.
-        """
-        theta = change.old.theta[name]
-        master = change.new.master(name)
-        if change.final:
-            return self._final_step(backend, name, change, theta)
-        momentum = change.new.outer[f"momentum.{name}"]
-        backend.subtract(change.old.master(name), theta, momentum)
-        backend.combine(change.deltas[name], master)  # holds Δ until the last subtraction
-        backend.accumulate(momentum, master, keep=1.0, scale=1.0)
-        backend.subtract(theta, master, master)
-        return backend.is_finite(master) and backend.is_finite(momentum)
 
 
 def step_of(trained: OuterStep, spec: TensorSpec, averaged: Container[str]) -> OuterStep:

@@ -4,10 +4,10 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar
 
-from gradientmail.backend.base import Combination
+from gradientmail.arithmetic.operations import Combination, sum_of_squares
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean, at_mean_norm
 from gradientmail.features.merging.scaled import ScaledDeltas
-from gradientmail.features.merging.spectral import flatten
+from gradientmail.features.merging.spectral import flatten, matrix_shape
 from gradientmail.utils.slices import whole_of
 
 SHORT_DELTA = 0.002
@@ -39,8 +39,10 @@ class Spectral:
         if (by_rows := merged_by_rows(deltas)) is not None:
             return by_rows
         direction = deltas.sum(deltas.direction_factors())
-        if direction.buffer is not None and not _is_early_and_short(deltas):
-            flatten(direction.buffer, whole_of(deltas.spec).shape, bound=deltas.learners)
+        shape = whole_of(deltas.spec).shape
+        is_matrix = min(matrix_shape(shape)) > 1
+        if is_matrix and deltas.learners > 1 and not _is_early_and_short(deltas):
+            flatten(deltas.device, direction.tensor, shape, bound=deltas.learners)
         return at_mean_norm(direction, deltas)
 
 
@@ -59,13 +61,13 @@ class Sum:
     def merge(self, deltas: ScaledDeltas) -> Combination:
         """Merge the deltas of one tensor, to the ``Δ`` of ``summing.py``."""
         total = deltas.sum(deltas.summing_factors())
-        return ((total.factor, total.array),)
+        return ((total.factor, total.tensor),)
 
 
 def _is_early_and_short(deltas: ScaledDeltas) -> bool:
-    if deltas.commits >= EARLY_COMMITS:
+    if deltas.commits >= EARLY_COMMITS or deltas.theta is None:
         return False
-    theta_squares = deltas.backend.sum_of_squares(deltas.theta)
+    theta_squares = sum_of_squares(deltas.device, deltas.theta)
     is_long = deltas.mean_norm >= SHORT_DELTA * math.sqrt(deltas.steps * theta_squares)
     return not is_long
 

@@ -6,7 +6,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import override
 
-from gradientmail.backend.base import Array
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.tensor_deltas import EPSILON, NOISE, Delta, TensorDeltas
 from gradientmail.features.merging.summing import coefficients
@@ -38,8 +38,8 @@ class ScaledDelta(Delta):
 class ScaledDeltas(TensorDeltas):
     """One tensor's deltas, with what clipping, slices, buffers and the recipes' rules need."""
 
-    def __init__(self, merge: "ScaledMerge", spec: TensorSpec, spare: memoryview | None) -> None:
-        super().__init__(spec, merge.deltas, merge.backend, merge.take, spare)
+    def __init__(self, merge: "ScaledMerge", spec: TensorSpec, spare: Stored | None) -> None:
+        super().__init__(spec, merge.deltas, merge.device, merge.take, spare)
         self.theta = merge.theta.get(spec.name)
         """The committed tensor that the deltas start from."""
         self.commits = merge.commits
@@ -86,7 +86,7 @@ class ScaledMerge(Merge):
     deltas: Sequence[ScaledDelta]
     averaged: Container[str]
     """The names of the buffers, which get the weighted mean whatever the ``rule``."""
-    theta: Mapping[str, Array]
+    theta: Mapping[str, Stored]
     """The parameters that the deltas start from. The weighted mean needs none."""
     commits: int = 0
     """The number of commits that the fragment has had."""
@@ -103,7 +103,7 @@ class ScaledMerge(Merge):
         return min(max(mean, -1.0), 1.0)
 
     @override
-    def _deltas_of(self, spec: TensorSpec, spare: memoryview | None) -> ScaledDeltas:
+    def _deltas_of(self, spec: TensorSpec, spare: Stored | None) -> ScaledDeltas:
         return ScaledDeltas(self, spec, spare)
 
     @override

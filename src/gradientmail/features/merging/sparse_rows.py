@@ -5,14 +5,18 @@ step. So each row keeps the direction of the weighted mean, and gets the mean no
 have moved it.
 """
 
+import math
+
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail.backend.base import Combination
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.formulas import scaled
+from gradientmail.arithmetic.operations import Combination
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.tensor_deltas import NOISE
 from gradientmail.features.merging.scaled import ScaledDeltas
-from gradientmail.utils.buffers import HOST
-from gradientmail.utils.pool import PIECE, spread
 from gradientmail.utils.schema import BLOCK
 from gradientmail.utils.slices import whole_of
 
@@ -28,42 +32,41 @@ def merged_by_rows(deltas: ScaledDeltas) -> Combination | None:
     if len(shape) != 2 or shape[0] < TALL * shape[1] or len(deltas.norms) < 2:
         return None
     width = shape[1]
-    first = _row_norms(deltas, 0, width)
+    first = _row_norms(deltas.device, deltas.tensors[0], width, deltas.norms[0])
     if np.mean(first == 0) < UNSHARED:
         return None
 
     lengths = np.zeros_like(first)
     movers = np.zeros_like(first)
     for number, share in enumerate(deltas.shares):
-        norms = _row_norms(deltas, number, width) if number else first
+        delta = deltas.tensors[number]
+        norms = _row_norms(deltas.device, delta, width, deltas.norms[number]) if number else first
         lengths += deltas.guarded_shares[number] * norms
         movers += share * (norms > 0)
     if np.mean((first == 0) & (movers > 0)) < UNSHARED:
         return None
 
     mean = deltas.sum(deltas.guarded_shares)
-    rows = np.frombuffer(mean.buffer or b"", np.float32).reshape(-1, width)
-    norms = _norms(rows)
+    norms = _row_norms(deltas.device, mean.tensor, width, mean.norm)
     is_signal = norms > (deltas.learners + 1) * NOISE * lengths  # else the deltas have canceled
     factors = np.divide(lengths, movers * norms, out=np.zeros_like(norms), where=is_signal)
-    np.multiply(rows, factors[:, None], out=rows, casting="unsafe")
-    return ((1.0, mean.array),)
+    by_row = factors.astype(np.float32)
+
+    def rescale(chunk: Chunk) -> None:
+        own = by_row[chunk.start // width : chunk.stop // width]
+        column = chunk.device.put(own.data.cast("B"), "F32").reshape(-1, 1)
+        chunk.write(mean.tensor, (chunk.read(mean.tensor).reshape(-1, width) * column).reshape(-1))
+
+    each_chunk(deltas.device, rescale, mean.tensor.size, multiple=width)
+    return ((1.0, mean.tensor),)
 
 
-def _row_norms(deltas: ScaledDeltas, number: int, width: int) -> NDArray[np.float64]:
-    """The norm of each row of one delta, which is decoded a piece at a time."""
-    count = deltas.spec.count
-    step = max(PIECE // (BLOCK * width), 1) * BLOCK * width
+def _row_norms(device: Device, tensor: Stored, width: int, norm: float) -> NDArray[np.float64]:
+    """The norm of each row. Dividing by the tensor's ``norm`` keeps the squares within float32."""
 
-    def of_piece(start: int) -> NDArray[np.float64]:
-        stop = min(start + step, count)
-        buffer = HOST.take(4 * (stop - start))
-        out = deltas.backend.array(buffer, "F32", (stop - start,))
-        deltas.backend.combine(((1.0, deltas.piece(number, start, stop)),), out)
-        return _norms(np.frombuffer(buffer, np.float32).reshape(-1, width))
+    def squares(chunk: Chunk) -> NDArray[np.float32]:
+        rows = scaled(chunk.read(tensor), 1 / (norm or 1.0)).reshape(-1, width)
+        return chunk.device.to_numpy(chunk.xp.vecdot(rows, rows))
 
-    return np.concatenate(spread(of_piece, range(0, count, step)))
-
-
-def _norms(rows: NDArray[np.float32]) -> NDArray[np.float64]:
-    return np.sqrt(np.einsum("ij,ij->i", rows, rows, dtype=np.float64))
+    found = each_chunk(device, squares, tensor.size, multiple=math.lcm(width, BLOCK))
+    return norm * np.sqrt(np.concatenate(found), dtype=np.float64)

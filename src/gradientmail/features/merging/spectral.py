@@ -18,12 +18,16 @@ as pruned ones, stay still.
 """
 
 import math
+from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import accumulate
 from operator import mul
 
-from gradientmail.backend.base import Array
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.library import Array, ArrayLibrary
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.utils.fork_safety import lock_over_forks
-from gradientmail.utils.pool import PIECE, spread
 
 BLOCK = 64
 """The rows of a block. OpenBLAS multiplies squares of this size without waking other threads."""
@@ -45,78 +49,131 @@ def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     return min(candidates, key=max)
 
 
-def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:
-    """Flatten the F32 tensor in ``buffer``, whose norm is 1 at most. A vector stays as it is.
+def flatten(device: Device, tensor: Stored, shape: tuple[int, ...], bound: float) -> None:
+    """Flatten the F32 matrix ``tensor``, whose norm is 1 at most, in place.
 
-    ``buffer`` may hold only a slice of a tensor of this ``shape``. Its blocks then lie along the
-    same side as the whole tensor's, so that even a short slice of an embedding mixes no tokens.
+    It may be only a slice of a tensor of this ``shape``. Its blocks then lie along the same side as
+    the whole tensor's, so that even a short slice of an embedding mixes no tokens.
     """
     import numpy as np
 
-    height, width = matrix_shape(shape)
-    if min(height, width) < 2:
-        return
-    matrix = np.frombuffer(buffer, dtype=np.float32).reshape(-1, width)
-    is_tall = height > width
-    wide = matrix.T if is_tall else matrix
-    short, long = wide.shape
+    whole_height, width = matrix_shape(shape)
+    is_tall = whole_height > width
+    side = min(BLOCK, width if is_tall else tensor.size // width)
+    tiling = _Tiling(width, side, is_tall)
 
-    def flatten_stack(cut: tuple[slice, int]) -> None:
-        rows, block_rows = cut
-        with lock_over_forks():  # OpenBLAS's own locks would stay held in a forked child
-            _flatten(wide[rows].reshape(-1, block_rows, long), bound, is_tall=is_tall)
+    def gram_of(chunk: Chunk) -> Array:
+        gram = _gram(chunk.xp, tiling.cut(chunk.xp, chunk.read(tensor)))
+        return chunk.device.to_numpy(gram)
 
-    spread(flatten_stack, _cut(short, part=min(BLOCK, short), most=PIECE // long))
+    def each_band(work: Callable[[Chunk], Array]) -> list[Array]:
+        return each_chunk(device, _over_forks(work), tensor.size, multiple=tiling.rows * width)
+
+    # A tall matrix's blocks are groups of columns, and so have a part in each chunk.
+    grams = each_band(gram_of)
+    gram = np.ascontiguousarray(np.sum(grams, axis=0) if is_tall else np.concatenate(grams))
+
+    def roots_of(chosen: Device) -> Array:
+        blocks = chosen.put(gram.data.cast("B"), "F32").reshape(gram.shape)
+        return chosen.to_numpy(_flattening(chosen.xp, blocks, bound))
+
+    roots = np.ascontiguousarray(device.run(_over_forks(roots_of), tensor.size))
+
+    def apply(chunk: Chunk) -> None:
+        xp = chunk.xp
+        values = chunk.read(tensor)
+        tiles = tiling.cut(xp, values)
+        first = 0 if is_tall else chunk.start // (side * width)
+        own = roots[first : first + tiles.shape[0]]
+        root = chunk.device.put(own.data.cast("B"), "F32").reshape(-1, 1, side, side)
+        flattened = tiling.joined(_product(xp, root, tiles, is_tall=is_tall), values.shape[0])
+        limit = xp.abs(values)
+        limit *= GROWTH
+        flattened = xp.minimum(flattened, limit)
+        limit *= -1
+        chunk.write(tensor, xp.maximum(flattened, limit))
+
+    each_band(apply)
 
 
-def _cut(size: int, part: int, most: int) -> list[tuple[slice, int]]:
-    """Cut ``range(size)`` into slices of about ``most``, each a whole number of equal parts.
+def _over_forks[T](work: Callable[[T], Array]) -> Callable[[T], Array]:
+    """Make a fork wait for ``work``, since OpenBLAS's own locks would stay held in the child."""
 
-    Each slice comes with the size of its parts. That is ``part``, except for a remainder.
+    def guarded(argument: T) -> Array:
+        with lock_over_forks():
+            return work(argument)
+
+    return guarded
+
+
+@dataclass(frozen=True)
+class _Tiling:
+    """Cuts whole rows of a matrix into tiles of about ``BLOCK²`` elements, padded with zeros.
+
+    The tiles have the shape (blocks, tiles of a block, ``side``, length). Those of a matrix that
+    ``is_tall`` are transposed views.
     """
-    whole = size // part * part
-    step = max(most // part, 1) * part
-    cuts = [(slice(start, min(start + step, whole)), part) for start in range(0, whole, step)]
-    if whole < size:
-        cuts.append((slice(whole, size), size - whole))
-    return cuts
+
+    width: int
+    side: int
+    """The rows of a block, or its columns if the matrix ``is_tall``."""
+    is_tall: bool
+
+    @property
+    def rows(self) -> int:
+        """The matrix's rows in one tile."""
+        return BLOCK**2 // self.side if self.is_tall else self.side
+
+    def cut(self, xp: ArrayLibrary, values: Array) -> Array:
+        """Return the tiles of flat ``values``."""
+        matrix = values.reshape(-1, self.width)
+        height = matrix.shape[0]
+        rows = min(self.rows, height) if self.is_tall else self.rows
+        columns = self.side if self.is_tall else min(BLOCK**2 // self.side, self.width)
+        if height % rows or self.width % columns:
+            matrix = xp.pad(matrix, [(0, -height % rows), (0, -self.width % columns)])
+        tiles = matrix.reshape(-1, rows, matrix.shape[1] // columns, columns).swapaxes(1, 2)
+        return tiles.swapaxes(0, 1).swapaxes(2, 3) if self.is_tall else tiles
+
+    def joined(self, tiles: Array, size: int) -> Array:
+        """Undo ``cut`` for ``size`` elements."""
+        if self.is_tall:
+            tiles = tiles.swapaxes(0, 1).swapaxes(2, 3)
+        matrix = tiles.swapaxes(1, 2).reshape(-1, tiles.shape[1] * tiles.shape[3])
+        return matrix[: size // self.width, : self.width].reshape(-1)
 
 
-def _flatten(blocks: Array, bound: float, *, is_tall: bool) -> None:
-    """Apply the formula in place to a stack of blocks, each cut into tiles of ``BLOCK²``.
+def _gram(xp: ArrayLibrary, tiles: Array) -> Array:
+    """Return ``X·Xᵀ`` of each block."""
+    precise = xp.astype(tiles, xp.matmul_dtype)
+    return xp.astype((precise @ precise.swapaxes(2, 3)).sum(1), xp.float32)
 
-    If the matrix ``is_tall``, the blocks are views of its transpose.
-    """
-    import numpy as np
 
-    count, rows, columns = blocks.shape
-    pieces = [
-        blocks[:, :, cut].reshape(count, rows, -1, width).swapaxes(1, 2)
-        for cut, width in _cut(columns, part=BLOCK**2 // rows, most=PIECE // rows)
-    ]
-    gram: Array = sum((tiles @ tiles.swapaxes(2, 3)).sum(1) for tiles in pieces)
-    identity = np.eye(rows, dtype=np.float32)
+def _product(xp: ArrayLibrary, root: Array, tiles: Array, *, is_tall: bool) -> Array:
+    """Return ``root·X`` for symmetric roots, in the same order in memory as the tiles."""
+    root = xp.astype(root, xp.matmul_dtype)
+    precise = xp.astype(tiles, xp.matmul_dtype)
+    product = (precise.swapaxes(2, 3) @ root).swapaxes(2, 3) if is_tall else root @ precise
+    return xp.astype(product, xp.float32)
+
+
+def _identity(side: int) -> list[list[bool]]:
+    return [[row == column for column in range(side)] for row in range(side)]
+
+
+def _flattening(xp: ArrayLibrary, gram: Array, bound: float) -> Array:
+    """Return the matrix that flattens each block, given its ``X·Xᵀ``."""
+    side = gram.shape[1]
+    gram = xp.astype(gram, xp.matmul_dtype)
+    identity = xp.astype(xp.constant(_identity, side), xp.matmul_dtype)
     square = (gram * identity).sum((1, 2))[:, None, None]
     is_flattened = square > LEAST
-    gram = np.where(is_flattened, gram, identity) / np.where(is_flattened, square, rows)
+    gram = xp.where(is_flattened, gram, identity) / xp.where(is_flattened, square, side)
     root = _inverse_root(gram, identity)
-    root = root / np.sqrt(((root @ gram) * root).sum((1, 2)))[:, None, None]
+    root = root / xp.sqrt(((root @ gram) * root).sum((1, 2)))[:, None, None]
     if bound < LARGEST_FACTOR:
         root = _smooth_minimum(root, bound, identity)
-    root = np.where(is_flattened, root, identity)[:, None]
-    for tiles in pieces:
-        # With the same order in memory as the tiles, each pass below reads both arrays in a row.
-        flattened = np.empty_like(tiles)
-        if is_tall:  # ``root`` is symmetric
-            np.matmul(tiles.swapaxes(2, 3), root, out=flattened.swapaxes(2, 3))
-        else:
-            np.matmul(root, tiles, out=flattened)
-        limit = tiles  # its old values are not needed again, so it saves an allocation
-        np.abs(limit, out=limit)
-        np.multiply(limit, GROWTH, out=limit)
-        np.minimum(flattened, limit, out=flattened)
-        np.negative(limit, out=limit)
-        np.maximum(flattened, limit, out=tiles)
+    return xp.astype(xp.where(is_flattened, root, identity), xp.float32)
 
 
 def _smooth_minimum(factors: Array, bound: float, identity: Array) -> Array:

@@ -8,12 +8,12 @@ one of the fastest nodes, and one that has left is replaced.
 """
 
 import math
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
-from typing import override
+from typing import NamedTuple, override
 
 from gradientmail.backend.base import Parameters
-from gradientmail.backend.state import Checksum, State, has_nan, is_all_nan
+from gradientmail.backend.state import Checksum, State, Values, has_nan, is_all_nan
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.hooks import LearnerListener, Taken
 from gradientmail.core.run import Run
@@ -36,6 +36,16 @@ PATIENCE = 3
 FASTER = 1.5
 """A node takes the place of a source if it makes over this many times as many steps."""
 UNKNOWN = Checksum()
+
+
+class _Look(NamedTuple):
+    """The state at one moment. On a GPU, its parts arrive some steps later."""
+
+    checksums: Mapping[str, Checksum]
+    agreed: Mapping[str, Checksum]
+    """The tensors' last values in the run, at that moment."""
+    copies: Mapping[str, Callable[[], Values]]
+    """The values of some tensors that had changed before."""
 
 
 class ModelState(LearnerListener):
@@ -73,6 +83,7 @@ class ModelState(LearnerListener):
         """The round and the run's progress when this node last looked for changes."""
         self._flushed_at = 0
         self._scan_at = -math.inf
+        self._awaited: _Look | None = None
         self._with_nan = set[str]()
         """The tensors that had a NaN when this node last copied them."""
         self._spoiled = set[str]()
@@ -112,13 +123,21 @@ class ModelState(LearnerListener):
             return
         if not (step > self._flushed_at if is_flushing else self._is_due()):
             return
+        look = None if is_flushing else self._awaited
+        look = look or self._look(is_thorough=is_flushing or self._now() >= self._scan_at)
+        if not (is_flushing or all(own.is_ready for own in look.checksums.values())):
+            self._awaited = look
+            return
+        self._awaited = None
         self._flushed_at = step if is_flushing else self._flushed_at
         self._looked_at = shared_state.rounds_seen, self._job.progress() or 0.0
-        changes = self._changes(is_thorough=is_flushing or self._now() >= self._scan_at)
+        changes = self._changes(look)
         newest_offer = self._offers.get(max(self._offers, default=0))
         if changes == newest_offer or not changes.keys() - self._kept_up_by_source():
             return
-        arrays = self._unspoiled(self._parameters.read_state(changes), is_last=is_flushing)
+        copied = {name: look.copies[name]() for name in changes if name in look.copies}
+        others = self._parameters.read_state([name for name in changes if name not in copied])
+        arrays = self._unspoiled({**copied, **others}, is_last=is_flushing)
         if arrays:
             # A slow source may be uploading the next number, and would win a tie.
             takes_over = self._outpaces_source() and arrays.keys() >= set(self._moving)
@@ -178,19 +197,27 @@ class ModelState(LearnerListener):
         nbytes = self._held.record.payload.size if self._held else 1
         return self._fragments * math.ceil(nbytes / self._bytes_per_interval)
 
-    def _changes(self, *, is_thorough: bool) -> dict[str, Checksum]:
-        """Return the tensors that differ from the run's. A cast or a new layer is no training."""
+    def _look(self, *, is_thorough: bool) -> _Look:
+        """Begin to read the tensors that have changed before or, if it ``is_thorough``, all."""
         began = self._now()
-        changes = {}
-        for name, own in self._parameters.checksums(None if is_thorough else self._changed).items():
-            agreed = self._agreed.get(name)
+        copies = self._parameters.read_ahead(
+            self._changed
+        )  # first: it arrives before the checksums
+        checksums = self._parameters.checksums(None if is_thorough else self._changed)
+        if is_thorough:
+            self._scan_at = began + (self._now() - began) / SCAN_SHARE
+        return _Look(checksums, dict(self._agreed), copies)
+
+    def _changes(self, look: _Look) -> dict[str, Checksum]:
+        """Return the tensors that differ from the run's. A cast or a new layer is no training."""
+        changes: dict[str, Checksum] = {}
+        for name, own in look.checksums.items():
+            agreed = look.agreed.get(name)
             is_comparable = agreed is not None and agreed.dtype in (own.dtype, "")
             if name in self._changed or name.startswith(OUTSIDE) or is_comparable:
                 changes |= {name: own} if own != agreed and own.dtype else {}
             else:
                 self._agreed[name] = own
-        if is_thorough:
-            self._scan_at = began + (self._now() - began) / SCAN_SHARE
         if changes and not self._changed:
             logger.info(
                 "training changes %s, which the run therefore copies from one node to the others. "
@@ -239,7 +266,7 @@ class ModelState(LearnerListener):
         """Copy all of the model's state that training has changed, on any node."""
         if self._queue.is_local:
             return {}
-        self._changes(is_thorough=True)
+        self._changes(self._look(is_thorough=True))
         present = self._parameters.checksums(self._changed)
         return self._parameters.read_state([name for name, own in present.items() if own.dtype])
 
@@ -249,7 +276,9 @@ class ModelState(LearnerListener):
         """Return the newest version that this node knows of, and a copy of what it has changed."""
         if self._queue.is_local:
             return 0, {}
-        return self._newest(), self._parameters.read_state(self._changes(is_thorough=True))
+        return self._newest(), self._parameters.read_state(
+            self._changes(self._look(is_thorough=True))
+        )
 
     def resume(self, version: int, arrays: State) -> None:
         """Load a result of ``unshared`` on top of the run's state, unless the run's is newer."""
@@ -297,6 +326,7 @@ class ModelState(LearnerListener):
 
     def settle(self) -> None:
         """Load all of the run's newest version."""
+        self._awaited = None
         if self._held is not None and not self.keeps_own:
             self._write(self._held, self._held.digests)
 

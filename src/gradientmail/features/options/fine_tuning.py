@@ -13,7 +13,10 @@ from functools import partial
 from random import Random
 from statistics import fmean
 
-from gradientmail.backend.base import Array, Backend
+from gradientmail.arithmetic.chunks import each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import sum_of_squares
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.features.merging.spectral import matrix_shape
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import byte_offset, whole_of, whole_schema
@@ -44,15 +47,15 @@ TRAINED = 0.25
 In published language, speech and image models, more than half are."""
 
 
-def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
+def is_fine_tuning(device: Device, tensors: Mapping[TensorSpec, Stored], frozen: int) -> bool:
     """Whether a run of these tensors and slices, plus ``frozen`` weights, is a fine-tuning job."""
-    matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
-    is_trained = partial(_is_trained, backend, arrays)
+    matrices = [spec for spec in whole_schema(tensors) if min(matrix_shape(spec.shape)) >= FEWEST]
+    is_trained = partial(_is_trained, device, tensors)
     if frozen:
         largest = sorted(matrices, key=lambda matrix: matrix.count)[-UNFROZEN:]
         of_base = sum(matrix.count for matrix in largest if is_trained(matrix))
-        added = sum(spec.count for spec in arrays) - of_base
-        if frozen > FROZEN * added and _are_adapters(backend, arrays):
+        added = sum(spec.count for spec in tensors) - of_base
+        if frozen > FROZEN * added and _are_adapters(device, tensors):
             return True
         if frozen > HEAD_FROZEN * added and _is_head(matrices):
             return True
@@ -62,22 +65,22 @@ def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen:
 
 
 def _is_trained(
-    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+    device: Device, tensors: Mapping[TensorSpec, Stored], matrix: TensorSpec
 ) -> bool | None:
     """Whether the rows of ``matrix`` are correlated; None if too few of them vary."""
-    corner = itertools.islice(_rows(backend, arrays, matrix), ROWS)
+    corner = itertools.islice(_rows(device, tensors, matrix), ROWS)
     rows = [_centered_unit(row) for row in corner if min(row) < max(row)]
     return _are_correlated(rows) if len(rows) >= FEWEST else None
 
 
-def _are_adapters(backend: Backend, arrays: Mapping[TensorSpec, Array]) -> bool:
+def _are_adapters(device: Device, tensors: Mapping[TensorSpec, Stored]) -> bool:
     """Whether these are no model of their own. Vectors alone never are."""
     votes = dict[TensorSpec, int]()
-    for spec, array in arrays.items():
+    for spec, tensor in tensors.items():
         whole = whole_of(spec)
         if min(matrix_shape(whole.shape)) > 1:
             short, long = sorted(whole.shape)[-2:]  # of a kernel, these are usually the channels
-            votes[whole] = 2 if backend.sum_of_squares(array) == 0 else int(long >= NARROW * short)
+            votes[whole] = 2 if sum_of_squares(device, tensor) == 0 else int(long >= NARROW * short)
     return not votes or sum(votes.values()) > ADAPTERS * len(votes)
 
 
@@ -87,18 +90,19 @@ def _is_head(matrices: Sequence[TensorSpec]) -> bool:
 
 
 def _rows(
-    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+    device: Device, tensors: Mapping[TensorSpec, Stored], matrix: TensorSpec
 ) -> Iterator[list[float]]:
     """The first ``COLUMNS`` elements of each row of ``matrix``, which may be cut."""
     _, width = matrix_shape(matrix.shape)
     columns = min(width, COLUMNS)
-    buffer = memoryview(bytearray(4 * columns))
-    widened = backend.array(buffer, "F32", (columns,))
-    for spec in sorted((spec for spec in arrays if whole_of(spec) == matrix), key=byte_offset):
+    for spec in sorted((spec for spec in tensors if whole_of(spec) == matrix), key=byte_offset):
         for start in range(0, spec.count, width):
-            row = backend.part(arrays[spec], start, start + columns)
-            backend.accumulate(widened, row, keep=0.0, scale=1.0)
-            yield list(buffer.cast("f"))
+            yield _numbers(device, tensors[spec].part(start, start + columns))
+
+
+def _numbers(device: Device, row: Stored) -> list[float]:
+    [numbers] = each_chunk(device, lambda chunk: chunk.read(row).tolist(), row.size)
+    return numbers
 
 
 def _centered_unit(row: Sequence[float]) -> list[float]:

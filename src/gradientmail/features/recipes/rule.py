@@ -3,9 +3,13 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import override
 
-from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import Combination
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
 from gradientmail.core.exchange.records import Fields, Participant
@@ -28,7 +32,7 @@ class RecipeRule(Clipping):
     def __init__(self, collector: Collector) -> None:
         super().__init__(collector)
         self._run: RecipeRun = RecipeRun.of(collector.context.run)
-        self._agreement = _Agreement(self._context.arithmetic)
+        self._agreement = _Agreement(self._context.device)
 
     @override
     async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
@@ -51,19 +55,24 @@ class RecipeRule(Clipping):
     def merge(self, old: FragmentState) -> Merge:
         run = self._run
         collector = self._collector
-        backend = self._context.arithmetic
+        device = self._context.device
         parts = list(map(RecipeParticipant.of, collector.participants))
         merged = [part for part in parts if part.scale]
         self._facts = Round(
             collector.base_version, merged, run.recipe.choose(self._history, merged)
         )
-        self._beta = run.momentum(backend, collector.fragment, self._facts, old, merged)
+        self._beta = run.momentum(device, collector.fragment, self._facts, old, merged)
         self._step = run.outer_step(self._facts, self._beta)
         has_own_gain = collector.fragment.index in run.measured_by
         self._is_measured = run.recipe.measures and has_own_gain and len(merged) > 1
         deltas = ((part, collector.payloads[part.learner]) for part in parts)
         self._merge = run.merge(
-            backend, deltas, self._context.memory.take, self._facts, theta=old.theta
+            device,
+            collector.fragment,
+            deltas,
+            self._context.memory.take,
+            self._facts,
+            theta=old.theta,
         )
         return self._merge
 
@@ -124,18 +133,26 @@ def _is_ending(run: RecipeRun, collector: Collector) -> bool:
 class _Agreement:
     """Measures the cosine between a fragment's merged delta and its momentum, on any threads."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
+    def __init__(self, device: Device) -> None:
+        self._device = device
         self._sums: list[tuple[float, float, float]] = []
         """For each tensor: the dot product, and the sums of squares of delta and momentum."""
 
-    def add(self, delta: Combination, momentum: Array | None) -> None:
+    def add(self, delta: Combination, momentum: Stored | None) -> None:
         """Add a tensor. A merge rule returns its delta as one term, or as none if it is zero."""
         if momentum is None:
             return
-        for factor, array in delta:
-            product, squares = self._backend.dot_squares(momentum, array)
-            momentum_squares = self._backend.sum_of_squares(momentum)
+
+        def sums_of(tensor: Stored, chunk: Chunk) -> tuple[float, float, float]:
+            x = chunk.read(tensor)
+            m = chunk.read(momentum)
+            return chunk.dot(m, x), chunk.dot(x, x), chunk.dot(m, m)
+
+        for factor, tensor in delta:
+            found = each_chunk(self._device, partial(sums_of, tensor), tensor.size)
+            product, squares, momentum_squares = (
+                sum(column, 0.0) for column in zip(*found, strict=True)
+            )
             self._sums.append((factor * product, factor * factor * squares, momentum_squares))
 
     def cosine(self) -> float | None:

@@ -3,7 +3,9 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from gradientmail.backend.base import Array, Backend
+from gradientmail.arithmetic.device import Device
+from gradientmail.arithmetic.operations import sum_of_squares
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import contribution_weight
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep
 from gradientmail.core.exchange.records import RoundRecord
@@ -48,12 +50,13 @@ class RecipeRun(ConfiguredRun):
 
     def merge(
         self,
-        backend: Backend,
+        device: Device,
+        fragment: Fragment,
         parts: Iterable[tuple[RecipeParticipant, Payload]],
         take: Take,
         round_: Round,
         *,
-        theta: Mapping[str, Array],
+        theta: Mapping[str, Stored],
     ) -> ScaledMerge:
         """Return the merge of a round, for its aggregator and for ``verify`` alike.
 
@@ -63,7 +66,7 @@ class RecipeRun(ConfiguredRun):
         """
         deltas = [
             ScaledDelta(
-                tensors=self.encoded(payload),
+                tensors=fragment.delta_in(payload),
                 squares=payload.squares or {},
                 weight=self.weight(
                     participant.tokens,
@@ -79,7 +82,7 @@ class RecipeRun(ConfiguredRun):
         ]
         merged = [delta for delta in deltas if delta.scale] or deltas
         rule = self.recipe.merge(round_)
-        return ScaledMerge(rule, merged, backend, take, self.averaged, theta, round_.commits)
+        return ScaledMerge(rule, merged, device, take, self.averaged, theta, round_.commits)
 
     def outer_step(self, round_: Round, momentum: float | None) -> OuterStep:
         """The step of a round's trained tensors, with the ``momentum`` of its record."""
@@ -88,7 +91,7 @@ class RecipeRun(ConfiguredRun):
 
     def momentum(
         self,
-        backend: Backend,
+        device: Device,
         fragment: Fragment,
         round_: Round,
         old: FragmentState,
@@ -97,7 +100,7 @@ class RecipeRun(ConfiguredRun):
         """The β for a round's record, given the fragment's state before it."""
 
         def squares_of(spec: TensorSpec) -> float:
-            return backend.sum_of_squares(old.momentum(spec.name))
+            return sum_of_squares(device, old.outer[f"momentum.{spec.name}"])
 
         def norms() -> Norms:
             momentum = 0.0

@@ -20,6 +20,9 @@ type Where = Path | Literal["auto"] | None
 
 SCRATCH_FROM = 640 * 2**20
 """If anchors and outer state take this many bytes or more, "auto" looks for a scratch folder."""
+PINNED_SHARE = 0.25
+"""A GPU reads a file only through a copy by the CPU. So "auto" keeps a GPU node's state in pinned
+memory if it takes at most this share of the available memory."""
 REPORTED_FROM = 64 * 2**20
 """If a joining node expects to need this many bytes or more, it reports its estimate."""
 STAGING = 32
@@ -45,6 +48,7 @@ class Budget:
     staging: int = 0
     """The temporary memory of the pool's threads, for the chunks that they work on."""
     is_thin: bool = False
+    is_pinned: bool = False
     ranks: int = 1
     """The number of the node's ranks that run on this machine."""
     rounded: Self | None = None
@@ -180,6 +184,8 @@ def default_folder(budget: Budget, available: int | None) -> Path | None:
     """
     fits = available is None or budget.aggregator(None) <= available
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:
+        return None
+    if budget.is_pinned and available and budget.aggregator(None) <= PINNED_SHARE * available:
         return None
     with suppress(OSError):
         folder = temporary_folder()

@@ -122,6 +122,7 @@ class OptimizerHooks:
         self._has_fired = False
         """Whether a step was taken from ``stepped`` since the last ``end_iteration``."""
         self._is_replayed = False
+        self._has_replayed = False
         self.is_reported = False
         """Whether the script calls ``Session.step``."""
         self._found_inf: Any = None
@@ -190,6 +191,11 @@ class OptimizerHooks:
         self._reported_samples = None
         return reported
 
+    @property
+    def may_replay(self) -> bool:
+        """Whether the next step may fire no hook, and so ignore the session's learning rate."""
+        return self._has_replayed or not self.fired
+
     def was_overflow(self) -> bool:
         """Whether a ``GradScaler`` had a fused optimizer skip its last step. Waits for the GPU."""
         return self._found_inf is not None and bool(self._found_inf)
@@ -201,6 +207,7 @@ class OptimizerHooks:
         else:
             self._is_replayed = self._replays.has_replayed(is_reported=self.is_reported)
             if self._is_replayed:
+                self._has_replayed = True
                 self._listener.after_replay()
             if self._replays.has_changed and not self._observer.has_all:
                 self._observer.hook_all()

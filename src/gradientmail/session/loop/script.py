@@ -54,6 +54,7 @@ class Script:
         self._emit = emit
         self._trained_modules = [module for module in model.modules() if _trains(module)]
         self._kept: list[tuple[Tensor, Tensor]] = []
+        self._is_undone = False
         self._cautions = set[str]()
         self.hooks = OptimizerHooks(model, _listed(optimizer), listener, self.caution)
 
@@ -104,15 +105,23 @@ class Script:
 
     def freeze(self) -> None:
         """Remember what a step at a learning rate of 0 would still change, for ``undo_step``."""
-        others = [each for each in self.hooks.optimizers if type(each) not in STILL_AT_RATE_0]
+        still = () if self.hooks.may_replay else STILL_AT_RATE_0
+        others = [each for each in self.hooks.optimizers if type(each) not in still]
         weights = (weight for weight in trained_by(others) if weight.requires_grad)
         tensors = (local(each).data for each in (*statistics_of(self._model), *weights))
         self._kept = [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors]
+        self._is_undone = False
 
     def undo_step(self) -> None:
         """Restore what ``freeze`` has remembered."""
         for tensor, kept in self._kept:
             tensor.copy_(kept)
+        self._is_undone = True
+
+    def undo_replay(self) -> None:
+        """Call ``undo_step`` unless a hook has, since the replay of a CUDA graph fires none."""
+        if self.hooks.may_replay and not self._is_undone:
+            self.undo_step()
 
     def release(self) -> None:
         """Release all but the optimizers, so that the script can free its model."""

@@ -65,6 +65,9 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
         except GeneratorExit:
             loop.note_left()
             raise
+        finally:
+            if is_final:
+                loop.script.undo_replay()
         if loop.has_ended_run and loop.is_released:  # by a `break` after `end_run`
             return
         clock.end_iteration(_next_required(step + 1, last, intervals or ()))

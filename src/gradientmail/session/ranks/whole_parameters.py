@@ -89,9 +89,9 @@ class WholeParameters(Parameters):
         """Note on every rank that no step follows, so that the user may freeze the model."""
         self._order(Part.call, "end_training")
 
-    def spare_device(self) -> None:
-        """Have all ranks keep commits and snapshots off their devices."""
-        self._order(Part.call, "spare_device")
+    def use_free_memory(self) -> None:
+        """Let all ranks use the free memory of their devices."""
+        self._order(Part.call, "use_free_memory")
 
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints of the leader's model. This needs no collective call."""

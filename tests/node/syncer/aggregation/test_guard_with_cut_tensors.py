@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
-from tests.algorithm.tensors import take
+from tests.algorithm.tensors import take, value_of
 from tests.node.syncer.worlds import World
 from tests.session.models import Keeping
 from tests.simulator.virtual_time import run_virtual
@@ -14,8 +14,9 @@ from tests.simulator.world import train_together
 from tests.sizes import full_size
 
 import gradientmail as gm
+from gradientmail.arithmetic.operations import squares_of_each
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.algorithm.precision import Encoded
 from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.node.records import RoundRecord
 from gradientmail.utils.clock import at_once
@@ -124,12 +125,13 @@ def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length():
         for row, (length, factor) in enumerate([(1.0, 1.0), (size, scale)]):
             values = np.zeros(spec.shape, np.float32)
             values[row] = length
-            tensors = Encoded(lambda _, values=values: memoryview(values.tobytes()), None)
-            deltas.append(ScaledDelta(tensors, tensors.squares(backend, [spec]), 1.0, factor))
+            tensors = {spec.name: Stored("F32", spec.count, memoryview(values.tobytes()))}
+            squares = squares_of_each(backend.device, tensors, [spec])
+            deltas.append(ScaledDelta(tensors, squares, 1.0, factor))
         found = []
-        merge = ScaledMerge(gm.Rda(), deltas, backend, take, (), theta={})
-        merge.run([spec], lambda _, terms: found.extend(factor * array for factor, array in terms))
-        return sum(found)
+        merge = ScaledMerge(gm.Rda(), deltas, backend.device, take, (), theta={})
+        merge.run([spec], lambda _, terms: found.extend(terms))
+        return value_of(backend, found, spec.shape).tensor().numpy()
 
     assert merged(100.0, scale=0.01) == pytest.approx(np.full(spec.shape, 0.5**0.5))
 

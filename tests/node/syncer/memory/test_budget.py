@@ -68,6 +68,18 @@ def test_the_default_scratch_folder_depends_on_model_memory_and_disk(
     assert budget.default_folder(needs, memory * GIB) == (expected and Path(expected))
 
 
+@pytest.mark.parametrize(("memory", "expected"), [(128, None), (24, Path("/temporary"))])
+def test_a_gpu_node_with_ample_memory_needs_no_scratch_folder(monkeypatch, memory, expected):
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: "/temporary")
+    monkeypatch.setattr(budget, "room_in", lambda _: 1000 * GIB)
+    monkeypatch.setattr(budget, "file_system", lambda _: "ext4")
+    f = 2 * GIB // 24
+    needs = budget.Budget(
+        anchors=24 * f, outer=96 * f, theta=f, delta=f, fp32=2 * f, in_flight=2, is_pinned=True
+    )
+    assert budget.default_folder(needs, memory * GIB) == expected
+
+
 def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(monkeypatch):
     heard = []
     waiting = []

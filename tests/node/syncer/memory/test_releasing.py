@@ -17,14 +17,14 @@ from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
+from gradientmail.arithmetic.operations import combined, fill
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.core.algorithm.precision import encode_tensors
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Ref
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.core.run import arrays_over
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.round_record import participants_of
 from gradientmail.core.syncer.context import Context
@@ -109,7 +109,7 @@ class Round:
             memory=Memory(take),
             overflow=overflow or Memory(take),
             backend=BACKEND,
-            arithmetic=BACKEND,
+            device=BACKEND.device,
             clock=MonotonicClock(),
             offload=inline,
             emit=lambda event: None,
@@ -120,10 +120,8 @@ class Round:
         """A delta of equal values, in the store."""
         layout_of = self.fragment.delta
         buffer = self.fragment.delta.blank(HOST.take)
-        arrays = arrays_over(BACKEND, buffer, layout_of)
-        values = {"w": np.full(SHAPE, value, np.float32)}
-        dtype = self.run.algorithm.delta_dtype
-        encode_tensors(BACKEND, values, self.fragment.specs, dtype, arrays)
+        out = self.fragment.delta_in(PayloadBuffer(buffer, layout_of))["w"]
+        fill(BACKEND.device, out, lambda chunk: np.full(chunk.stop - chunk.start, value, "f4"))
         key_of = partial(layout.snapshot_blob_key, 0, learner)
         sealed = await self.payloads.seal(PayloadBuffer(buffer, layout_of), key_of)
         return await self.payloads.store(sealed)
@@ -153,8 +151,12 @@ class Round:
             (x, self.collector.payloads[x.learner]) for x in participants_of(self.collector, ())
         )
         first = recipes.Round(0, (), recipes.Choice())
-        merge = self.run.merge(BACKEND, parts, HOST.take, first, theta={})
-        merge.run(self.fragment.specs, lambda _, delta: BACKEND.combine(delta, out))
+        merge = self.run.merge(BACKEND.device, self.fragment, parts, HOST.take, first, theta={})
+        stored = Stored("F32", out.size, out.data.cast("B"))
+        merge.run(
+            self.fragment.specs,
+            lambda _, delta: fill(BACKEND.device, stored, lambda chunk: combined(chunk, delta)),
+        )
         assert (out == out[0, 0]).all()
         return float(out[0, 0])
 

@@ -11,8 +11,8 @@ def test_float32_deltas_are_summed_in_the_new_parameters(monkeypatch):
     plain_sum = TensorDeltas.sum
 
     def watched_sum(deltas, factors):
-        take = deltas.take
-        deltas.take = lambda nbytes: taken.append(nbytes) or take(nbytes)
+        take = deltas._take
+        deltas._take = lambda nbytes: taken.append(nbytes) or take(nbytes)
         summed.append(deltas.learners)
         return plain_sum(deltas, factors)
 

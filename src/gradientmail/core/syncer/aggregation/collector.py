@@ -8,6 +8,7 @@ import asyncio
 import math
 from collections.abc import Mapping
 
+from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import Participant, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.core.exchange.sealing import Payload
@@ -138,9 +139,8 @@ class Collector:
         return None
 
     def _measure(self, payload: Payload) -> Mapping[str, float]:
-        backend = self.context.arithmetic
-        tensors = self.context.run.encoded(payload)
-        return payload.squares or tensors.squares(backend, self.fragment.specs)
+        tensors = self.fragment.delta_in(payload)
+        return payload.squares or squares_of_each(self.context.device, tensors, self.fragment.specs)
 
     def release(self) -> None:
         """Release the merged deltas; their records stay."""

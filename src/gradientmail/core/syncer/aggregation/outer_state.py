@@ -5,13 +5,12 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.outer import FragmentState
 from gradientmail.core.exchange.exchange import REPAIR
 from gradientmail.core.exchange.payload import CACHE_LINE
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.run import Fragment, payload_arrays
+from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.context import Context
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import MomentumLost, MomentumReset
@@ -33,10 +32,10 @@ class CommittedState:
     spare: memoryview | None = None
     """A buffer for the next outer state, if ``outer`` cannot be overwritten."""
 
-    def arrays(self, backend: Backend) -> FragmentState:
-        """The arrays that the outer step reads."""
-        outer = {} if self.outer is None else payload_arrays(backend, self.outer)
-        return FragmentState(payload_arrays(backend, self.theta), outer)
+    def tensors(self, fragment: Fragment) -> FragmentState:
+        """The tensors that the outer step reads."""
+        outer = {} if self.outer is None else fragment.outer_in(self.outer)
+        return FragmentState(fragment.theta_in(self.theta), outer)
 
 
 class OuterStateCache:

@@ -7,13 +7,12 @@ The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
 
 from collections.abc import Mapping, Sequence
 
-from gradientmail.backend.base import Combination
+from gradientmail.arithmetic.operations import Combination
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
 from gradientmail.core.algorithm.tensor_deltas import Delta
 from gradientmail.core.exchange.records import Fields, Participant
 from gradientmail.core.exchange.sealing import PayloadBuffer
-from gradientmail.core.run import arrays_over
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.core.syncer.commits import ComputedStep
@@ -44,8 +43,9 @@ class UpdateRule:
         deltas: list[Delta] = []
         for part in self._collector.participants:
             payload = self._collector.payloads[part.learner]
-            deltas.append(Delta(context.run.encoded(payload), payload.squares or {}, part.weight))
-        return Merge(context.run.algorithm.merge, deltas, context.arithmetic, context.memory.take)
+            tensors = self._collector.fragment.delta_in(payload)
+            deltas.append(Delta(tensors, payload.squares or {}, part.weight))
+        return Merge(context.run.algorithm.merge, deltas, context.device, context.memory.take)
 
     def outer_step(self, spec: TensorSpec, change: Transition) -> OuterStep:
         """Return the step that is about to apply one tensor's merged delta."""
@@ -63,39 +63,27 @@ def compute(collector: Collector, rule: UpdateRule, state: CommittedState) -> Co
     The results are written directly into the buffers of the new payloads.
     """
     context = collector.context
-    backend = context.arithmetic
+    fragment = collector.fragment
     payloads = _buffers(context, collector, state)
-    out = {
-        name: arrays_over(backend, payload.buffer, payload.layout)
-        for name, payload in payloads.items()
-    }
-    old = state.arrays(backend)
-    new = FragmentState(out["theta"], out["outer"])
+    old = state.tensors(fragment)
+    new = FragmentState(fragment.theta_in(payloads["theta"]), fragment.outer_in(payloads["outer"]))
+    update = fragment.update_in(payloads["update"]) if fragment.update else {}
     final = collector.all_final
     clamped = list[str]()
 
     def move(spec: TensorSpec, delta: Combination) -> None:
-        change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
+        change = Transition(old, {spec.name: delta}, new, update, final)
         take_step = rule.outer_step(spec, change)
-        clamped.extend(take_step(backend, [spec], change, context.memory.take))
+        if not take_step(context.device, spec, change):
+            clamped.append(spec.name)
 
+    # The outer step reads each chunk of a merged delta before it writes that of the parameter.
+    spare = {name: tensor for name, tensor in new.theta.items() if tensor.dtype == "F32"}
     merge = rule.merge(old)
-    products = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
+    products = merge.run(fragment.specs, move, spare)
     return ComputedStep(
         payloads, tuple(sorted(clamped)), merge.cosine(products), rule.fields(state, products)
     )
-
-
-def _spare(theta: PayloadBuffer) -> dict[str, memoryview]:
-    """Return the F32 tensors of the new parameters, in which their deltas can be summed.
-
-    The outer step reads each element of a merged delta before it writes that of the parameter.
-    """
-    return {
-        name: theta.buffer[slot.start : slot.stop]
-        for name, slot in theta.layout.slots.items()
-        if slot.dtype == "F32"
-    }
 
 
 def _buffers(

@@ -1,53 +1,51 @@
 """The part of the backend contract about values at and beyond the ends of a dtype's range."""
 
-from abc import ABC, abstractmethod
-
 import numpy as np
 import pytest
+from tests.backend.contract.arithmetic import OverArrays
+from tests.backend.contract.values import Floats, draw, put
 
-from gradientmail.backend.base import Backend
+from gradientmail.arithmetic import operations as ops
 from gradientmail.core.algorithm.precision import LARGEST
-from gradientmail.testing.backend_values import Floats, draw, put
 
 NOT_FINITE = (np.nan, np.inf, -np.inf)
 every_dtype = pytest.mark.parametrize("dtype", LARGEST)
 every_count = pytest.mark.parametrize("count", [1, 40_000, 2**20 + 5])
 
 
-class BackendRange(ABC):
-    """Tests of ``is_finite``, ``clamp``, and the outer step's check for non-finite results."""
+class BackendRange(OverArrays):
+    """Tests of ``clamp``, and of the checks for results that are not finite."""
 
-    @abstractmethod
-    def make_backend(self) -> Backend:
-        """The backend under test."""
+    def is_finite(self, x):
+        return ops.convert(self.device, x, x)
 
     @every_dtype
     @every_count
     def test_one_value_that_is_not_finite_is_found_wherever_it_is(
         self, dtype: str, count: int
     ) -> None:
-        """``is_finite`` finds a NaN or infinity at the start, in the middle or at the end.
+        """An operation finds a NaN or infinity at the start, in the middle or at the end.
 
         Two infinities of opposite sign must not hide each other.
         """
         backend = self.make_backend()
         values = np.array(draw((count,), seed=1, dtype=dtype))
-        assert backend.is_finite(put(backend, values, dtype).array)
+        assert self.is_finite(put(backend, values, dtype).stored)
         for value in NOT_FINITE:
             for index in {0, count // 2, count - 1}:
                 spoilt = values.copy()
                 spoilt[index] = value
                 if index == 0 and count > 1:
                     spoilt[-1] = -value
-                assert not backend.is_finite(put(backend, spoilt, dtype).array)
+                assert not self.is_finite(put(backend, spoilt, dtype).stored)
 
     @every_dtype
     def test_sums_that_overflow_are_finite_values(self, dtype: str) -> None:
         """An array of the dtype's largest values is finite, although their sum may overflow."""
         backend = self.make_backend()
         values = np.full(40_000, LARGEST[dtype], np.float32)
-        assert backend.is_finite(put(backend, values, dtype).array)
-        assert backend.is_finite(put(backend, np.zeros((0,), np.float32), dtype).array)
+        assert self.is_finite(put(backend, values, dtype).stored)
+        assert self.is_finite(put(backend, np.zeros((0,), np.float32), dtype).stored)
 
     @every_count
     def test_the_outer_step_tells_whether_it_came_out_finite(self, count: int) -> None:
@@ -60,20 +58,8 @@ class BackendRange(ABC):
                 assert not self._outer_step_is_finite(master)
 
     def _outer_step_is_finite(self, master: Floats) -> bool:
-        backend = self.make_backend()
-        zeros = np.zeros_like(master)
-        zero = put(backend, zeros).array
-        new_momentum = put(backend, zeros).array
-        new_master = put(backend, zeros).array
-        return backend.nesterov(
-            [(1.0, zero)],
-            zero,
-            put(backend, master).array,
-            beta=0.9,
-            lr=0.7,
-            new_momentum=new_momentum,
-            new_master=new_master,
-        )
+        zero, new_momentum, new_master = (self.put(np.zeros_like(master)) for _ in range(3))
+        return self.nesterov([(1.0, zero)], zero, self.put(master), new_momentum, new_master)
 
     @every_dtype
     @every_count
@@ -84,7 +70,7 @@ class BackendRange(ABC):
         limit = 0.5
         values[: len(NOT_FINITE)] = NOT_FINITE[:count]
         placed = put(backend, values, dtype)
-        backend.clamp(placed.array, limit)
+        ops.clamp(self.device, placed.stored, limit)
         expected = np.clip(np.where(np.isnan(values), np.float32(0), values), -limit, limit)
         assert np.array_equal(placed.values(), expected)
 
@@ -95,5 +81,5 @@ class BackendRange(ABC):
         limit = LARGEST[dtype]
         values = np.array([np.inf, -np.inf, limit, -limit, 1.5, -0.25], np.float32)
         placed = put(backend, values, dtype)
-        backend.clamp(placed.array, limit)
+        ops.clamp(self.device, placed.stored, limit)
         assert placed.values().tolist() == [limit, -limit, limit, -limit, 1.5, -0.25]

@@ -17,13 +17,14 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.backend.contract.parameters import Tensors
+from tests.backend.contract.suite import BackendContract
+from tests.backend.contract.values import Floats, decoded, encoded, rounded
 
+from gradientmail.arithmetic.numpy.host import Host
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.numpy.model import NumpyParameters
-from gradientmail.testing.backend_contract import BackendContract
-from gradientmail.testing.backend_parameters import Tensors
-from gradientmail.testing.backend_values import Floats, decoded, encoded, rounded
 
 E2M1 = [Fraction(x) for x in ("0", "1/2", "1", "3/2", "2", "3", "4", "6")]
 E4M3 = [Fraction(m, 8) / 64 for m in range(8)] + [
@@ -95,113 +96,52 @@ def test_tables_of_half_formats_are_what_the_packages_say(values: list[float], d
         assert back.tobytes() == half.astype(np.float32).tobytes()
 
 
-class RoundsF4Ties(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(np.nextafter(x, x * np.float32(2)), dtype, data, scale)
+def computing_with(**methods) -> type[NumpyBackend]:
+    """Return a backend on the host, in which these methods of the device are replaced."""
+    return type("Broken", (NumpyBackend,), {"device": type("Broken", (Host,), methods)()})
 
 
-class RoundsTowardsZero(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(x, dtype, data, scale)
-        if dtype == "BF16":
-            words = np.ascontiguousarray(x).view(np.uint32) >> np.uint32(16)
-            data.view(np.uint16)[...] = words.reshape(data.shape)
+def rounds_f4_ties(self, values):
+    return Host.encode_f4(self, np.nextafter(values, values * np.float32(2)))
 
 
-class SwapsNibbles(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(x, dtype, data, scale)
-        if dtype == "F4":
-            data[...] = data << 4 | data >> 4
+def swaps_nibbles(self, values):
+    data, scales = Host.encode_f4(self, values)
+    return data << 4 | data >> 4, scales
 
 
-class LosesSignOfZero(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(x + np.float32(0.0), dtype, data, scale)
+def scales_zeros_by_nothing(self, values):
+    data, scales = Host.encode_f4(self, values)
+    return data, scales if values.any() else np.ones_like(scales)
 
 
-class FlushesSubnormals(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(np.where(np.abs(x) < 2.0**-126, np.float32(0), x), dtype, data, scale)
+def loses_sign_of_zero(self, values, scale):
+    return Host.encode_f8(self, values + np.float32(0.0), scale)
 
 
-class ScalesZerosByNothing(NumpyBackend):
-    def encode(self, x: Array, dtype: str, data: Array, scale: Array | None) -> None:
-        super().encode(x, dtype, data, scale)
-        if dtype == "F4" and scale is not None and not x.any():
-            scale[...] = 1
+def flushes_subnormals(self, values):
+    return Host.encode_f4(self, np.where(np.abs(values) < 2.0**-126, np.float32(0), values))
 
 
-class DecodesMinusZero(NumpyBackend):
-    def decode(self, data: Array, dtype: str, scale: Array | None, out: Array) -> None:
-        super().decode(data, dtype, scale, out)
-        np.add(out, np.float32(0.0), out=out)
+def decodes_minus_zero(self, data, scales):
+    return Host.decode_f4(self, data, scales) + np.float32(0.0)
 
 
-class BelievesAnyScale(NumpyBackend):
-    def decode(self, data: Array, dtype: str, scale: Array | None, out: Array) -> None:
-        super().decode(data, dtype, scale, out)
-        np.nan_to_num(out, copy=False)
+def believes_any_scale(self, data, scales):
+    return np.nan_to_num(Host.decode_f4(self, data, scales))
 
 
-class RoundsTwice(NumpyBackend):
-    def add(self, left: Array, right: Array, out: Array) -> None:
-        half = np.array(right, np.float16)
-        super().add(left, half, out)
+def reads_in_half(self, buffer, dtype):
+    array = Host.put(self, buffer, dtype)
+    return array.astype(np.float16) if dtype == "F32" else array
 
 
-class ComputesInHalf(NumpyBackend):
-    def subtract(self, left: Array, right: Array, out: Array) -> None:
-        np.copyto(out, left.astype(out.dtype) - right.astype(out.dtype))
+def overlooks_nan(self, array):
+    return np.nan_to_num(array)
 
 
-class SumsInFp32(NumpyBackend):
-    def sum_of_squares(self, x: Array) -> float:
-        with np.errstate(all="ignore"):
-            return float((x.astype(np.float32) ** 2).sum())
-
-
-class DotsInFp32(NumpyBackend):
-    def dot(self, x: Array, y: Array) -> float:
-        with np.errstate(all="ignore"):
-            return float((x.astype(np.float32) * y.astype(np.float32)).sum())
-
-
-class OverlooksNaN(NumpyBackend):
-    def dot_squares(self, x: Array, y: Array) -> tuple[float, float]:
-        return self.dot(x, y), float(np.nansum(y.astype(np.float64) ** 2))
-
-
-class Warns(NumpyBackend):
-    def sum_of_squares(self, x: Array) -> float:
-        return super().sum_of_squares(x) + float((x.astype(np.float64) * 0.0).sum())
-
-
-class FusesProducts(NumpyBackend):
-    def accumulate(self, out: Array, x: Array, *, keep: float, scale: float) -> None:
-        kept = 0.0 if keep == 0.0 else out.astype(np.float64) * keep
-        out[...] = kept + x.astype(np.float64) * scale
-
-
-class ReadsWhatIsNotKept(NumpyBackend):
-    def accumulate(self, out: Array, x: Array, *, keep: float, scale: float) -> None:
-        with np.errstate(all="ignore"):
-            out *= np.float32(keep)
-        super().accumulate(out, x, keep=1.0, scale=scale)
-
-
-class KnowsFp32Alone(NumpyBackend):
-    def combine(self, delta: Any, out: Array) -> None:
-        with np.errstate(all="ignore"):
-            out[...] = sum((x.astype(np.float32) * np.float32(c) for c, x in delta), np.float32(0))
-
-
-class WritesBeforeItReads(NumpyBackend):
-    def nesterov(self, delta: Any, momentum: Any, master: Any, **options: Any) -> bool:
-        new = options["new_master"]
-        if any(x is new for _, x in delta):
-            new.fill(0.0)
-        return super().nesterov(delta, momentum, master, **options)
+def warns(self, work, size, **_):
+    return work(self)
 
 
 class CopiesBuffers(NumpyBackend):
@@ -271,25 +211,17 @@ class SortsBackwards(WithParameters):
 
 
 BROKEN: dict[type[NumpyBackend], str] = {
-    RoundsF4Ties: "f4_rounds_every_tie",
-    RoundsTowardsZero: "half_formats_round_every_tie",
-    SwapsNibbles: "every_byte",
-    LosesSignOfZero: "every_byte",
-    FlushesSubnormals: "every_byte",
-    ScalesZerosByNothing: "every_byte",
-    DecodesMinusZero: "f4_decodes_every_byte",
-    BelievesAnyScale: "scale_that_is_no_number",
-    RoundsTwice: "sum_and_difference",
-    ComputesInHalf: "sum_and_difference",
-    SumsInFp32: "neither_overflow",
-    DotsInFp32: "neither_overflow",
-    OverlooksNaN: "not_finite",
-    Warns: "squares_show",
-    FusesProducts: "exact_opposites",
-    ReadsWhatIsNotKept: "accumulate",
-    KnowsFp32Alone: "coefficients_outside",
-    WritesBeforeItReads: "over_what_it_uses_up",
-    CopiesBuffers: "combine",
+    computing_with(encode_f4=rounds_f4_ties): "f4_rounds_every_tie",
+    computing_with(encode_f4=swaps_nibbles): "every_byte",
+    computing_with(encode_f4=scales_zeros_by_nothing): "every_byte",
+    computing_with(encode_f8=loses_sign_of_zero): "every_byte",
+    computing_with(encode_f4=flushes_subnormals): "every_byte",
+    computing_with(decode_f4=decodes_minus_zero): "f4_decodes_every_byte",
+    computing_with(decode_f4=believes_any_scale): "scale_that_is_no_number",
+    computing_with(put=reads_in_half): "sum_and_difference",
+    computing_with(to_numpy=overlooks_nan): "squares_show",
+    computing_with(run=warns): "difference_that_is_not_finite",
+    CopiesBuffers: "views_of_their_buffer",
     CapturesLate: "of_that_moment",
     KeepsTheCallersBuffers: "callers_again",
     IgnoresMixing: "apply_mixes",

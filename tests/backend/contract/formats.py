@@ -1,15 +1,12 @@
 """The backend contract's format tests, which compare every bit with reference tables."""
 
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import pytest
-
-from gradientmail.backend.base import Backend
-from gradientmail.testing.backend_values import (
+from tests.backend.contract.arithmetic import OverArrays
+from tests.backend.contract.values import (
     BLOCK,
     LARGEST,
     TABLES,
@@ -22,14 +19,19 @@ from gradientmail.testing.backend_values import (
     encoded,
     put,
     put_bytes,
+    quantized,
     rounded,
 )
+
+from gradientmail.arithmetic import operations as ops
+from gradientmail.arithmetic.chunks import each_chunk
+from gradientmail.arithmetic.formulas import weighted_sums
 from gradientmail.utils.schema import BITS
 
 DTYPES = ("F32", "F16", "BF16")
 FORMATS = ("F32", "F16", "BF16", "F8_E4M3", "F4")
 every_format = pytest.mark.parametrize("dtype", FORMATS)
-quantized = pytest.mark.parametrize("dtype", ["F8_E4M3", "F4"])
+every_quantized = pytest.mark.parametrize("dtype", ["F8_E4M3", "F4"])
 
 
 def _all_exponents(count: int, seed: int) -> Floats:
@@ -103,12 +105,8 @@ def ties(dtype: str) -> list[float]:
     return [*midpoints.tolist(), *table.tolist()]
 
 
-class BackendFormats(ABC):
-    """Tests that ``encode`` and ``decode`` are exact to the bit in every format."""
-
-    @abstractmethod
-    def make_backend(self) -> Backend:
-        """The backend under test."""
+class BackendFormats(OverArrays):
+    """Tests that encoding and decoding are exact to the bit in every format."""
 
     def encode(self, x: Placed, dtype: str) -> tuple[Placed, Placed | None]:
         """Encode the F32 array ``x`` with the backend. Return the data and the scales, if any."""
@@ -122,7 +120,7 @@ class BackendFormats(ABC):
         elif dtype == "F8_E4M3":
             scale = blank(backend, "F32", ())
         data = blank(backend, dtype, shape)
-        backend.encode(x.array, dtype, data.array, scale.array if scale else None)
+        ops.convert(self.device, x.stored, quantized(data, scale, x.spec.count))
         return data, scale
 
     def decode(
@@ -130,7 +128,7 @@ class BackendFormats(ABC):
     ) -> Placed:
         """Decode ``data`` with the backend, into a new F32 array."""
         out = blank(self.make_backend(), "F32", shape)
-        self.make_backend().decode(data.array, dtype, scale.array if scale else None, out.array)
+        ops.convert(self.device, quantized(data, scale, out.spec.count), out.stored)
         return out
 
     def check(self, values: Floats, dtype: str) -> None:
@@ -228,7 +226,7 @@ class BackendFormats(ABC):
             again = self.decode(data, dtype, scale, shape)
             assert (again.values() == found.values()).all()
 
-    @quantized
+    @every_quantized
     def test_error_is_bounded(self, dtype: str) -> None:
         """The error is small relative to the largest value of the tensor (E4M3) or block (F4)."""
         x = draw((33_000,), seed=21)
@@ -240,57 +238,56 @@ class BackendFormats(ABC):
         bound = most * np.float32(0.25 if dtype == "F4" else 2.0**-4)
         assert (np.abs(found - x) <= bound).all()
 
-    @quantized
+    @every_quantized
     @pytest.mark.parametrize("shape", [(), (0,), (33,), (13, 5), (70_001,)], ids=str)
     @pytest.mark.parametrize("left", DTYPES)
     @pytest.mark.parametrize("right", DTYPES)
     def test_fused_codecs_are_their_parts(
         self, dtype: str, shape: tuple[int, ...], left: str, right: str
     ) -> None:
-        """``encode_difference`` and ``add_decoded`` match the separate calls, for all dtypes."""
+        """Subtracting into a format, and adding from it, match separate calls for all dtypes."""
         backend = self.make_backend()
         x = put(backend, draw(shape, seed=31, dtype=left), left)
         y = put(backend, draw(shape, seed=32, dtype=right), right)
         difference = blank(backend, "F32", shape)
-        backend.subtract(x.array, y.array, difference.array)
+        ops.subtract(self.device, x.stored, y.stored, difference.stored)
         expected, scales = self.encode(difference, dtype)
         data, scale = self.encode(put(backend, np.ones(shape, np.float32)), dtype)
         assert scale is not None
         assert scales is not None
-
-        def memory() -> Any:
-            return blank(backend, "F32", shape).array
-
-        found = backend.encode_difference(x.array, y.array, dtype, data.array, scale.array, memory)
+        found = ops.subtract(self.device, x.stored, y.stored, quantized(data, scale, x.spec.count))
         assert found is True
         assert data.bytes() == expected.bytes()
         assert scale.bytes() == scales.bytes()
         separate = blank(backend, right, shape)
         fused = blank(backend, right, shape)
-        backend.add(x.array, self.decode(data, dtype, scale, shape).array, separate.array)
-        backend.add_decoded(x.array, data.array, dtype, scale.array, fused.array, memory)
+        ops.add(
+            self.device, x.stored, self.decode(data, dtype, scale, shape).stored, separate.stored
+        )
+        ops.add(self.device, x.stored, quantized(data, scale, x.spec.count), fused.stored)
         assert fused.bytes() == separate.bytes()
 
-    @quantized
+    @every_quantized
     @every_input
     def test_a_difference_from_zero_is_the_tables(
         self, dtype: str, values: Callable[[], Floats]
     ) -> None:
-        """``encode_difference`` is exact for subnormals, zeros, the largest values and ties."""
+        """``subtract`` is exact for subnormals, zeros, the largest values and ties."""
         backend = self.make_backend()
         midpoints = np.stack(np.broadcast_arrays(around(ties("F4")), np.float32(6)), axis=1)
         for x in (values(), midpoints):
             zeros = put(backend, np.zeros_like(x))
             data, scale = self.encode(zeros, dtype)
             assert scale is not None
-            arguments = (put(backend, x).array, zeros.array, dtype, data.array, scale.array)
-            assert backend.encode_difference(*arguments, self._scratch(x.shape))
+            ops.subtract(
+                self.device, put(backend, x).stored, zeros.stored, quantized(data, scale, x.size)
+            )
             same = (data.bytes(), scale.bytes()) == encoded(x, dtype)
             assert same
 
     @pytest.mark.parametrize("dtype", DTYPES)
     def test_any_update_is_added_to_any_value_as_by_its_parts(self, dtype: str) -> None:
-        """``add_decoded`` of random bytes: subnormals, overflows, infinities and NaN among them."""
+        """``add`` of random bytes: subnormals, overflows, infinities and NaN among them."""
         backend = self.make_backend()
         rng = np.random.default_rng(35)
         shape = (4096 * BLOCK - 5,)
@@ -299,9 +296,10 @@ class BackendFormats(ABC):
         scale = put_bytes(backend, rng.bytes(4096), "F8_E8M0", (4096,))
         separate = blank(backend, dtype, shape)
         fused = blank(backend, dtype, shape)
-        backend.add(base.array, self.decode(data, "F4", scale, shape).array, separate.array)
-        arguments = (base.array, data.array, "F4", scale.array, fused.array)
-        backend.add_decoded(*arguments, self._scratch(shape))
+        ops.add(
+            self.device, base.stored, self.decode(data, "F4", scale, shape).stored, separate.stored
+        )
+        ops.add(self.device, base.stored, quantized(data, scale, shape[0]), fused.stored)
         # No standard says which NaN a sum gives.
         found, expected = (
             np.where(np.isnan(x), np.nan, x) for x in (fused.values(), separate.values())
@@ -315,29 +313,27 @@ class BackendFormats(ABC):
     def test_sums_of_decoded_terms_are_their_parts(
         self, dtype: str, count: int, factors: tuple[float, ...]
     ) -> None:
-        """``sum_decoded`` gives the bytes of ``decode`` and ``accumulate``, for both its sums."""
-        backend = self.make_backend()
+        """``Chunk.weighted_sums`` gives the bytes of decoding and then summing, in both sums."""
         shape = (count,)
         both = (factors, [7 * factor for factor in reversed(factors)])
-        expected = [blank(backend, "F32", shape) for _ in both]
-        found = [blank(backend, "F32", shape) for _ in both]
-        terms: list[tuple[Any, Any]] = []
+        terms = []
+        values = []
         for index in range(len(factors)):
-            values = np.clip(_all_exponents(count, seed=index), -1e4, 1e4)
-            data, scale = self.encode(put(backend, values), dtype)
-            terms.append((data.array, scale.array if scale else None))
-            term = self.decode(data, dtype, scale, shape).array
-            for of_sum, out in zip(both, expected, strict=True):
-                backend.accumulate(out.array, term, keep=min(index, 1), scale=of_sum[index])
-        sums = [(of_sum, out.array) for of_sum, out in zip(both, found, strict=True)]
-        backend.sum_decoded(terms, dtype, sums, self._scratch(shape))
-        same = [out.bytes() for out in found] == [out.bytes() for out in expected]
+            drawn = np.clip(_all_exponents(count, seed=index), -1e4, 1e4)
+            data, scale = self.encode(self.put(drawn), dtype)
+            terms.append(quantized(data, scale, count))
+            values.append(self.decode(data, dtype, scale, shape).values())
+        found = [self.blank(shape) for _ in both]
+
+        def write(chunk):
+            for out, total in zip(found, chunk.weighted_sums(terms, both), strict=True):
+                chunk.write(out.stored, total)
+
+        each_chunk(self.device, write, count)
+        same = [out.bytes() for out in found] == [x.tobytes() for x in weighted_sums(values, both)]
         assert same
 
-    def _scratch(self, shape: tuple[int, ...]) -> Callable[[], Any]:
-        return lambda: blank(self.make_backend(), "F32", shape).array
-
-    @quantized
+    @every_quantized
     @pytest.mark.parametrize("count", [1, 50_000])
     @pytest.mark.parametrize(
         ("x", "y"), [(np.nan, 0.0), (0.0, np.inf), (np.inf, np.inf), (LARGEST, -LARGEST)]
@@ -345,7 +341,7 @@ class BackendFormats(ABC):
     def test_difference_that_is_not_finite_is_found(
         self, dtype: str, count: int, x: float, y: float
     ) -> None:
-        """``encode_difference`` returns False if the difference is not finite at any position.
+        """``subtract`` returns False if the difference is not finite at any position.
 
         That includes a difference of two finite values that overflows.
         """
@@ -357,29 +353,25 @@ class BackendFormats(ABC):
             right = draw((count,), seed=34).copy()
             left[index] = x
             right[index] = y
-            found = backend.encode_difference(
-                put(backend, left).array,
-                put(backend, right).array,
-                dtype,
-                data.array,
-                scale.array,
-                lambda: blank(backend, "F32", (count,)).array,
+            out = quantized(data, scale, count)
+            found = ops.subtract(
+                self.device, put(backend, left).stored, put(backend, right).stored, out
             )
             assert found is False
 
-    @quantized
+    @every_quantized
     @pytest.mark.parametrize("size", [1.0, 1e-42, 1e37])
     def test_decoded_squares_are_those_of_the_values(self, dtype: str, size: float) -> None:
-        """``decoded_squares`` matches ``sum_of_squares`` of the decoded values."""
+        """The ``sum_of_squares`` of quantized data matches that of the decoded values."""
         backend = self.make_backend()
         shape = (1001,)
         data, scale = self.encode(
             put(backend, draw(shape, seed=33, dtype="F32", scale=size)), dtype
         )
         assert scale is not None
-        out = self.decode(data, dtype, scale, shape).array
-        expected = backend.sum_of_squares(out)
-        found = backend.decoded_squares(data.array, dtype, scale.array, lambda: out)
+        out = self.decode(data, dtype, scale, shape).stored
+        expected = ops.sum_of_squares(self.device, out)
+        found = ops.sum_of_squares(self.device, quantized(data, scale, shape[0]))
         assert found == pytest.approx(expected, rel=1e-12, abs=0.0)
 
     @pytest.mark.parametrize(
@@ -388,24 +380,12 @@ class BackendFormats(ABC):
     def test_decoded_squares_show_what_is_not_finite(
         self, code: int, scale: int, is_finite: bool
     ) -> None:
-        """``decoded_squares`` is finite only if every F4 element is finite in fp32."""
+        """``sum_of_squares`` is finite only if every F4 element is finite in fp32."""
         backend = self.make_backend()
-        data = put_bytes(backend, bytes([code] * 32), "F4", (64,)).array
-        scales = put_bytes(backend, bytes([127, scale]), "F8_E8M0", (2,)).array
-        found = backend.decoded_squares(
-            data, "F4", scales, lambda: blank(backend, "F32", (64,)).array
-        )
+        data = put_bytes(backend, bytes([code] * 32), "F4", (64,))
+        scales = put_bytes(backend, bytes([127, scale]), "F8_E8M0", (2,))
+        found = ops.sum_of_squares(self.device, quantized(data, scales, 64))
         assert np.isfinite(found) == is_finite
-
-    def test_unknown_formats_are_errors(self) -> None:
-        """An unknown format raises ``KeyError`` or ``ValueError``."""
-        backend = self.make_backend()
-        x = put(backend, draw((2,), seed=22))
-        out = blank(backend, "F32", (2,))
-        with pytest.raises((KeyError, ValueError)):
-            backend.encode(x.array, "F64", out.array, None)
-        with pytest.raises((KeyError, ValueError)):
-            backend.decode(x.array, "I8", None, out.array)
 
 
 def _first_difference(values: Floats, found: bytes, expected: bytes) -> str:

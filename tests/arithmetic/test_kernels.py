@@ -10,28 +10,34 @@ from functools import cache
 import ml_dtypes
 import numpy as np
 import pytest
+from tests.backend.contract.formats import BackendFormats
+from tests.backend.contract.limits import BackendRange
 
 import gradientmail as gm
-from gradientmail.backend import NumpyBackend, compiler
-from gradientmail.backend.compiler import ENOUGH, LARGE, Compiler, arithmetic_line
+from gradientmail.arithmetic.chunks import Chunk
+from gradientmail.arithmetic.numpy import compiler
+from gradientmail.arithmetic.numpy.compiler import ENOUGH, LARGE, Compiler, arithmetic_line
+from gradientmail.arithmetic.numpy.host import Host
+from gradientmail.arithmetic.operations import convert
+from gradientmail.arithmetic.stored import Stored
+from gradientmail.backend import NumpyBackend
 from gradientmail.node.records import RoundRecord
-from gradientmail.testing.backend_formats import BackendFormats
-from gradientmail.testing.backend_range import BackendRange
-from gradientmail.testing.backend_values import blank, draw, put
 from gradientmail.verification import verify
 
 
 @cache
 def fused():
     backend = NumpyBackend()
-    backend._compiler = Compiler()
-    backend._compiler.load()
+    backend.device = Host()
+    backend.device.compiler = Compiler()
+    backend.device.compiler.load()
     return backend
 
 
 def reference():
     backend = NumpyBackend()
-    backend._compiler = Compiler()
+    backend.device = Host()
+    backend.device.compiler = Compiler()
     return backend
 
 
@@ -41,19 +47,25 @@ class TestKernels(BackendFormats, BackendRange):
         return fused()
 
 
-@pytest.mark.parametrize("in_place", [False, True])
-@pytest.mark.parametrize("size", [1.0, 1e-40, 5e37])
-def test_the_outer_step_has_numpys_bits(size, in_place):
-    def step(backend):
-        delta, m, master = (put(backend, draw((3001,), seed, scale=size)) for seed in range(3))
-        new_m = m if in_place else blank(backend, "F32", (3001,))
-        new = master if in_place else blank(backend, "F32", (3001,))
-        outputs = {"new_momentum": new_m.array, "new_master": new.array}
-        terms = [(1.3, delta.array)]
-        fits = backend.nesterov(terms, m.array, master.array, beta=0.9, lr=0.7, **outputs)
-        return fits, new_m.bytes(), new.bytes()
-
-    assert step(fused()) == step(reference())
+@pytest.mark.parametrize("make_backend", [fused, reference])
+@pytest.mark.parametrize("size", [1, 33, 5000])
+def test_the_shortcuts_for_f4_give_the_results_of_decoding(make_backend, size):
+    device = make_backend().device
+    random = np.random.default_rng(size)
+    blocks = -(-size // 32)
+    tensors = []
+    for _ in range(3):
+        values = np.ldexp(random.standard_normal(size, np.float32), random.integers(-9, 9))
+        data, scales = (memoryview(bytearray(count)) for count in (16 * blocks, blocks))
+        encoded = Stored("F4", size, data, scales)
+        convert(device, Stored("F32", size, values.data.cast("B")), encoded)
+        tensors.append(encoded)
+    shortcut = device.chunk(0, size)
+    definition = Chunk(device, 0, size)
+    factors = [(0.3, -0.7, 0.0), (1e-3, 2.0, 5.0)]
+    found, expected = (each.weighted_sums(tensors, factors) for each in (shortcut, definition))
+    assert np.array(found).tobytes() == np.array(expected).tobytes()
+    assert shortcut.squares(tensors[0]) == pytest.approx(definition.squares(tensors[0]), rel=1e-12)
 
 
 def train(backend, dtype):
@@ -80,8 +92,7 @@ def train(backend, dtype):
 
 @pytest.mark.parametrize("dtype", [ml_dtypes.bfloat16, np.float32, np.float16])
 @pytest.mark.one_case
-def test_a_run_commits_the_same_bytes_on_both_paths_and_each_verifies_the_other(dtype, monkeypatch):
-    monkeypatch.setattr("gradientmail.backend.numpy.backend.STACKED", 5000)
+def test_a_run_commits_the_same_bytes_on_both_paths_and_each_verifies_the_other(dtype):
     commits = []
     for trains, checks in ((fused(), reference()), (reference(), fused())):
         mailbox, records = train(trains, dtype)
@@ -160,7 +171,7 @@ if hasattr(sys, "loading"):  # not in the child that compiles
 """
 PROGRAM = """
 import os, sys, threading
-from gradientmail.backend import compiler
+from gradientmail.arithmetic.numpy import compiler
 compiler.KERNELS = "slow_kernels"
 sys.loading = threading.Event()
 assert compiler.COMPILER.kernels_for(compiler.ENOUGH) is None
@@ -189,7 +200,7 @@ def double(x):
 """
 PRINT_CACHE_HITS = """
 import sys, threading
-from gradientmail.backend import compiler
+from gradientmail.arithmetic.numpy import compiler
 compiler.KERNELS, name = sys.argv[1:]
 compiler.COMPILER.kernels_for(compiler.ENOUGH)
 threading.enumerate()[-1].join()
@@ -213,4 +224,6 @@ def test_kernels_in_a_read_only_folder_are_loaded_from_a_temporary_cache(tmp_pat
 
 @pytest.mark.full_size
 def test_the_training_process_compiles_nothing_if_no_folder_can_hold_a_cache(tmp_path):
-    assert cache_hits(compiler.KERNELS, "decode", "UserProvidedCacheLocator", tmp_path) == "None\n"
+    assert (
+        cache_hits(compiler.KERNELS, "decode_f4", "UserProvidedCacheLocator", tmp_path) == "None\n"
+    )

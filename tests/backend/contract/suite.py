@@ -1,4 +1,4 @@
-"""The tests that every backend passes. Needs pytest and numpy.
+"""The tests that every backend passes.
 
 Subclass ``BackendContract`` under a name that pytest collects, and give it the backend and its
 models::
@@ -18,16 +18,16 @@ models::
 
 A test may call ``make_backend`` many times. The method may return the same instance each time.
 Encoded and decoded bytes are compared with reference tables of the formats, so all backends that
-pass write the same bytes. To see the values in a failed assertion, call
-``pytest.register_assert_rewrite("gradientmail.testing")`` in ``conftest.py``.
+pass write the same bytes.
 """
 
+from tests.backend.contract.arithmetic import BackendArithmetic
+from tests.backend.contract.formats import BackendFormats
+from tests.backend.contract.limits import BackendRange
+from tests.backend.contract.parameters import BackendParameters
+from tests.backend.contract.sums import BackendSums
+
 from gradientmail.backend.base import Backend
-from gradientmail.testing.backend_arithmetic import BackendArithmetic
-from gradientmail.testing.backend_formats import BackendFormats
-from gradientmail.testing.backend_parameters import BackendParameters
-from gradientmail.testing.backend_range import BackendRange
-from gradientmail.testing.backend_sums import BackendSums
 
 
 class BackendContract(

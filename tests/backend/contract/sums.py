@@ -4,14 +4,15 @@ import math
 
 import numpy as np
 import pytest
-
-from gradientmail.testing.backend_arithmetic import (
+from tests.backend.contract.arithmetic import (
     OverArrays,
     every_dtype,
     every_shape,
     wide,
 )
-from gradientmail.testing.backend_values import LARGEST, Floats, draw, put_bytes, raw
+from tests.backend.contract.values import LARGEST, Floats, draw, put_bytes, raw
+
+from gradientmail.arithmetic import operations as ops
 
 
 def _exact_dot(x: Floats, y: Floats) -> float:
@@ -28,11 +29,10 @@ class BackendSums(OverArrays):
         """For tensors of ordinary size, sums are accurate to twelve digits."""
         x = draw(shape, seed=5, dtype=dtype)
         y = draw(shape, seed=6, dtype=dtype)
-        backend = self.make_backend()
-        squares = backend.sum_of_squares(self.put(x, dtype).array)
+        squares = ops.sum_of_squares(self.device, self.put(x, dtype).stored)
         assert type(squares) is float
         assert squares == pytest.approx(_exact_dot(x, x), rel=1e-12)
-        dot = backend.dot(self.put(x, dtype).array, self.put(y, dtype).array)
+        dot = ops.dot(self.device, self.put(x, dtype).stored, self.put(y, dtype).stored)
         assert type(dot) is float
         length = math.sqrt(_exact_dot(x, x) * _exact_dot(y, y))
         assert dot == pytest.approx(_exact_dot(x, y), abs=1e-12 * length)
@@ -47,11 +47,10 @@ class BackendSums(OverArrays):
         x = draw((count,), seed=1, dtype=dtype)
         y = draw((count,), seed=2, dtype=dtype)
         bound = 1e-9 if dtype == "F32" else 1e-7
-        backend = self.make_backend()
         length = float(count)
-        squares = backend.sum_of_squares(self.put(x, dtype).array)
+        squares = ops.sum_of_squares(self.device, self.put(x, dtype).stored)
         assert squares == pytest.approx(_exact_dot(x, x), rel=bound)
-        dot = backend.dot(self.put(x, dtype).array, self.put(y, dtype).array)
+        dot = ops.dot(self.device, self.put(x, dtype).stored, self.put(y, dtype).stored)
         assert dot == pytest.approx(_exact_dot(x, y), abs=bound * length)
 
     @pytest.mark.parametrize("count", [5, 40_000, 2**20 + 5])
@@ -62,11 +61,10 @@ class BackendSums(OverArrays):
         x[::2] *= np.float32(0.5)
         expected = _exact_dot(x, x)
         assert expected > 0.0
-        backend = self.make_backend()
         placed = self.put(x)
-        squares = backend.sum_of_squares(placed.array)
+        squares = ops.sum_of_squares(self.device, placed.stored)
         assert squares == pytest.approx(expected, rel=1e-7, abs=0.0)
-        dot = backend.dot(placed.array, self.put(-x).array)
+        dot = ops.dot(self.device, placed.stored, self.put(-x).stored)
         assert dot == pytest.approx(-expected, rel=2e-6, abs=0.0)
 
     @pytest.mark.parametrize("count", [3000, 2**20 + 5])
@@ -75,11 +73,12 @@ class BackendSums(OverArrays):
         x = np.full(count, 1e-30, np.float32)
         x[1234] = 1e30
         placed = self.put(x)
-        backend = self.make_backend()
-        assert backend.sum_of_squares(placed.array) == pytest.approx(float(wide(x)[1234]) ** 2)
+        assert ops.sum_of_squares(self.device, placed.stored) == pytest.approx(
+            float(wide(x)[1234]) ** 2
+        )
         y = np.full(count, 1e-30, np.float32)
         expected = _exact_dot(x, y)
-        dot = backend.dot(placed.array, self.put(y).array)
+        dot = ops.dot(self.device, placed.stored, self.put(y).stored)
         assert dot == pytest.approx(expected, rel=1e-7, abs=0.0)
 
     def test_products_outside_fp32_of_both_signs(self) -> None:
@@ -90,27 +89,8 @@ class BackendSums(OverArrays):
         y = x.copy()
         y[positive_count:] *= np.float32(-1.0)
         expected = float(wide(x[:1])[0]) ** 2 * (positive_count - negative_count)
-        dot = self.make_backend().dot(self.put(x).array, self.put(y).array)
+        dot = ops.dot(self.device, self.put(x).stored, self.put(y).stored)
         assert dot == pytest.approx(expected, rel=1e-9, abs=0.0)
-
-    @every_dtype
-    @pytest.mark.parametrize("count", [0, 50_000, 2**20 + 5])
-    def test_fused_calls_are_their_parts(self, dtype: str, count: int) -> None:
-        """``subtract_squares`` and ``dot_squares`` match the separate calls."""
-        backend = self.make_backend()
-        tiny = 1e-4 if dtype == "F16" else 1e-25
-        for scale in (1.0, tiny):
-            x = self.put(draw((count,), seed=1, dtype=dtype, scale=scale), dtype)
-            y = self.put(draw((count,), seed=2, dtype=dtype, scale=scale), dtype)
-            dot, squares = backend.dot_squares(x.array, y.array)
-            assert squares == pytest.approx(backend.sum_of_squares(y.array), rel=1e-12, abs=0.0)
-            assert dot == pytest.approx(backend.dot(x.array, y.array), rel=1e-12, abs=0.0)
-            out = self.blank((count,), dtype)
-            expected = self.blank((count,), dtype)
-            squares = backend.subtract_squares(x.array, y.array, out.array)
-            backend.subtract(x.array, y.array, expected.array)
-            assert out.bytes() == expected.bytes()
-            assert squares == pytest.approx(backend.sum_of_squares(out.array), rel=1e-12, abs=0.0)
 
     @every_dtype
     @pytest.mark.parametrize("count", [1, 50_000, 2**20 + 5])
@@ -118,7 +98,7 @@ class BackendSums(OverArrays):
     def test_squares_show_what_is_not_finite(self, dtype: str, count: int, bad: float) -> None:
         """A non-finite element at any position makes the sum of squares non-finite.
 
-        The same holds for ``dot_squares`` and ``subtract_squares``. None of the calls may warn.
+        The same holds for ``dot``. None of the calls may warn.
         """
         backend = self.make_backend()
         left = self.put(draw((count,), seed=1, dtype=dtype), dtype)
@@ -128,9 +108,5 @@ class BackendSums(OverArrays):
             offset = index * len(element)
             spoilt[offset : offset + len(element)] = element
             right = put_bytes(backend, spoilt, dtype, (count,))
-            out = self.blank((count,), dtype)
-            assert not math.isfinite(backend.sum_of_squares(right.array))
-            _, squares = backend.dot_squares(left.array, right.array)
-            assert not math.isfinite(squares)
-            squares = backend.subtract_squares(left.array, right.array, out.array)
-            assert not math.isfinite(squares)
+            assert not math.isfinite(ops.sum_of_squares(self.device, right.stored))
+            assert not math.isfinite(ops.dot(self.device, left.stored, right.stored))

@@ -7,11 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-
-from gradientmail.backend.base import Backend, Parameters
-from gradientmail.backend.slicing import taking_slices
-from gradientmail.testing.backend_arithmetic import DTYPES, assert_near, wide
-from gradientmail.testing.backend_values import (
+from tests.backend.contract.arithmetic import DTYPES, assert_near, wide
+from tests.backend.contract.values import (
     Floats,
     Placed,
     blank,
@@ -20,6 +17,9 @@ from gradientmail.testing.backend_values import (
     put_bytes,
     raw,
 )
+
+from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.slicing import taking_slices
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import slice_of
 
@@ -284,19 +284,18 @@ class BackendParameters(ABC):
             self.make_backend().bind(thing)
 
     def test_arrays_are_views_of_their_buffer(self) -> None:
-        """Arrays share their buffer and keep it alive; F4 has two elements per byte."""
+        """Arrays share their buffer and keep it alive."""
         backend = self.make_backend()
-        for dtype in ("F32", "F16", "BF16", "F8_E4M3", "F8_E8M0", "F4"):
+        for dtype in ("F32", "F16", "BF16", "F8_E4M3", "F8_E8M0"):
             for shape in ((64,), (2, 32), (0,), (0, 64)):
                 assert blank(backend, dtype, shape).array is not None
-        zeros = {dtype: put(backend, np.zeros((3, 5), np.float32), dtype) for dtype in DTYPES}
         for dtype in DTYPES:
             out = blank(backend, dtype, (3, 5))
-            backend.add(zeros[dtype].array, zeros["F32"].array, out.array)
+            out.array[...] = 0
             assert out.bytes() == bytes(len(out.bytes()))
         ones = np.ones(1000, np.float32)
         arrays = [put(backend, ones).array for _ in range(50)]
-        assert [backend.sum_of_squares(array) for array in arrays] == [1000.0] * 50
+        assert [float(array.sum()) for array in arrays] == [1000.0] * 50
 
     @pytest.mark.parametrize("nbytes", [1, 4096, 100_001])
     def test_allocated_memory_is_writable_and_of_that_size(self, nbytes: int) -> None:

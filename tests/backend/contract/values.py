@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Backend
 from gradientmail.utils.schema import BITS, TensorSpec
 
@@ -76,7 +77,7 @@ def exponents(largest: Doubles, below: int) -> Codes:
 
 
 def encoded(values: Floats, dtype: str) -> tuple[bytes, bytes]:
-    """The data and scales that ``Backend.encode`` must write. Unscaled formats give ``b""``."""
+    """The data and scales that a device must write. Unscaled formats give ``b""``."""
     x = values.astype(np.float64).reshape(-1)
     if dtype == "F32":
         return values.tobytes(), b""
@@ -96,7 +97,7 @@ def encoded(values: Floats, dtype: str) -> tuple[bytes, bytes]:
 
 
 def decoded(data: bytes, dtype: str, scale: bytes, shape: tuple[int, ...]) -> Floats:
-    """The values that ``Backend.decode`` must read from these bytes.
+    """The values that a device must read from these bytes.
 
     The largest fp32 values round up in E4M3, and so decode to infinity. This function does not
     support the codes for NaN.
@@ -135,6 +136,11 @@ class Placed:
     memory: memoryview
     spec: TensorSpec
 
+    @property
+    def stored(self) -> Stored:
+        """The same memory, as the arithmetic takes it."""
+        return Stored(self.spec.dtype, self.spec.count, self.memory)
+
     def bytes(self) -> bytes:
         """A copy of the bytes that the array holds now."""
         return bytes(self.memory)
@@ -155,12 +161,17 @@ def blank(backend: Backend, dtype: str, shape: tuple[int, ...]) -> Placed:
     """An output array filled with 0xff bytes, which read as NaN in every format but F4."""
     spec = TensorSpec("x", dtype, shape)
     memory = memoryview(bytearray(b"\xff" * (spec.count * BITS[dtype] // 8)))
-    return Placed(backend.array(memory, dtype, shape), memory, spec)
+    return Placed(_array(backend, memory, dtype, shape), memory, spec)
 
 
 def put(backend: Backend, values: Floats, dtype: str = "F32") -> Placed:
     """Make a backend array of ``values``. They must be exact in ``dtype`` (F32, F16 or BF16)."""
     return put_bytes(backend, bytearray(raw(values, dtype)), dtype, values.shape)
+
+
+def quantized(data: Placed, scale: Placed | None, size: int) -> Stored:
+    """The tensor of ``size`` elements that ``data`` and its ``scale``, if any, hold together."""
+    return Stored(data.spec.dtype, size, data.memory, scale.memory if scale else None)
 
 
 def raw(values: Floats, dtype: str) -> bytes:
@@ -178,7 +189,7 @@ def put_bytes(
 ) -> Placed:
     """Make an array that views ``data``. For ``bytes`` it is read-only, like a fetched payload."""
     memory = memoryview(data)
-    return Placed(backend.array(memory, dtype, shape), memory, TensorSpec("x", dtype, shape))
+    return Placed(_array(backend, memory, dtype, shape), memory, TensorSpec("x", dtype, shape))
 
 
 @functools.lru_cache(maxsize=512)
@@ -198,3 +209,8 @@ def around(values: Sequence[float]) -> Floats:
         below = np.nextafter(exact, np.float32(-np.inf))
     near = np.concatenate([exact, above, below])
     return np.concatenate([near, -near])
+
+
+def _array(backend: Backend, memory: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
+    """The backend's view of ``memory``. In F4, each of its bytes holds two elements."""
+    return backend.array(memory, dtype, (memory.nbytes,) if dtype == "F4" else shape)

@@ -6,9 +6,7 @@ from abc import ABC, abstractmethod
 
 import numpy as np
 import pytest
-
-from gradientmail.backend.base import Backend
-from gradientmail.testing.backend_values import (
+from tests.backend.contract.values import (
     Doubles,
     Floats,
     Numbers,
@@ -20,6 +18,12 @@ from gradientmail.testing.backend_values import (
     raw,
     rounded,
 )
+
+from gradientmail.arithmetic import operations as ops
+from gradientmail.arithmetic.device import Device
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
+from gradientmail.utils.schema import TensorSpec
 
 DTYPES = ("F32", "F16", "BF16")
 # The last two are near the sizes at which a backend may cut a tensor into chunks.
@@ -54,6 +58,29 @@ class OverArrays(ABC):
     def make_backend(self) -> Backend:
         """The backend under test."""
 
+    @property
+    def device(self) -> Device:
+        """Where that backend computes."""
+        return self.make_backend().device
+
+    def combine(self, terms, out: Placed) -> None:
+        """Write ``Σ cᵢ·xᵢ`` of pairs of a factor and an array."""
+        delta = [(factor, term.stored) for factor, term in terms]
+        ops.fill(self.device, out.stored, lambda chunk: ops.combined(chunk, delta))
+
+    def nesterov(self, terms, momentum, master, new_momentum, new_master, beta=0.9, lr=0.7) -> bool:
+        """Take an outer step on a tensor that is its own master. Returns whether it fits."""
+        outer = {"momentum.x": momentum.stored} if momentum else {}
+        change = Transition(
+            FragmentState({"x": master.stored}, outer),
+            {"x": [(factor, term.stored) for factor, term in terms]},
+            FragmentState({"x": new_master.stored}, {"momentum.x": new_momentum.stored}),
+            {},
+            final=False,
+        )
+        spec = TensorSpec("x", "F32", master.spec.shape)
+        return OuterStep(lr, beta, None)(self.device, spec, change)
+
     def put(self, values: Floats, dtype: str = "F32") -> Placed:
         """An array of the backend with these values."""
         return put(self.make_backend(), values, dtype)
@@ -76,47 +103,18 @@ class BackendArithmetic(OverArrays):
             x = draw(shape, seed=1, dtype=x_dtype)
             y = draw(shape, seed=2, dtype=y_dtype)
             out = self.blank(shape, out_dtype)
-            call = getattr(self.make_backend(), operation)
-            call(self.put(x, x_dtype).array, self.put(y, y_dtype).array, out.array)
+            call = getattr(ops, operation)
+            call(self.device, self.put(x, x_dtype).stored, self.put(y, y_dtype).stored, out.stored)
             assert equal(out.values(), rounded(wide(x + sign * y), out_dtype)), dtypes
 
     @every_dtype
     def test_difference_over_its_right_operand(self, dtype: str) -> None:
-        """``subtract`` and ``subtract_squares`` may write over their right operand."""
+        """``subtract`` may write over its right operand."""
         x = draw((40_000,), seed=3, dtype=dtype)
         y = draw((40_000,), seed=4, dtype=dtype)
-        expected = rounded(wide(x - y), dtype)
-        for operation in ("subtract", "subtract_squares"):
-            right = self.put(y, dtype)
-            call = getattr(self.make_backend(), operation)
-            call(self.put(x, dtype).array, right.array, right.array)
-            assert equal(right.values(), expected)
-
-    @every_shape
-    @every_dtype
-    @pytest.mark.parametrize("keep", [0.0, 0.25, 1.0])
-    @pytest.mark.parametrize("scale", [0.0, 1.0, -0.3])
-    def test_accumulate(
-        self, shape: tuple[int, ...], dtype: str, keep: float, scale: float
-    ) -> None:
-        """Coefficients, products and the sum are rounded to fp32. ``keep=0`` ignores ``out``."""
-        x = draw(shape, seed=10, dtype=dtype)
-        start = draw(shape, seed=11)
-        out = self.blank(shape) if keep == 0.0 else self.put(start)
-        self.make_backend().accumulate(out.array, self.put(x, dtype).array, keep=keep, scale=scale)
-        kept = np.zeros_like(start) if keep == 0.0 else start * np.float32(keep)
-        assert equal(out.values(), kept + x * np.float32(scale))
-
-    @every_shape
-    @pytest.mark.parametrize("scale", [0.0, 1.0, -0.3, 1e-60])
-    def test_accumulate_where_it_lies(self, shape: tuple[int, ...], scale: float) -> None:
-        """With ``keep=0``, ``accumulate`` gives the same result if ``out`` is ``x``."""
-        x = self.put(draw(shape, seed=10))
-        other = self.blank(shape)
-        backend = self.make_backend()
-        backend.accumulate(other.array, x.array, keep=0.0, scale=scale)
-        backend.accumulate(x.array, x.array, keep=0.0, scale=scale)
-        assert equal(x.values(), other.values())
+        right = self.put(y, dtype)
+        ops.subtract(self.device, self.put(x, dtype).stored, right.stored, right.stored)
+        assert equal(right.values(), rounded(wide(x - y), dtype))
 
     @pytest.mark.parametrize(
         ("value", "scale"),
@@ -124,29 +122,13 @@ class BackendArithmetic(OverArrays):
     )
     def test_coefficients_outside_fp32(self, value: float, scale: float) -> None:
         """A coefficient may lie outside the range of fp32, as long as the result lies inside it."""
-        backend = self.make_backend()
         x = np.full(100, value, np.float32)
         expected = wide(x) * scale
-        placed = self.put(x)
-        overwritten = self.blank((100,))
-        added_to_zero = self.put(np.zeros(100, np.float32))
-        combined = self.blank((100,))
-        backend.accumulate(overwritten.array, placed.array, keep=0.0, scale=scale)
-        backend.accumulate(added_to_zero.array, placed.array, keep=1.0, scale=scale)
-        backend.combine([(scale, placed.array)], combined.array)
-        for out in (overwritten, added_to_zero, combined):
-            assert_near(out.values(), expected, rtol=3e-7, atol=1e-45)
-        momentum = self.blank((100,))
-        master = self.blank((100,))
-        backend.nesterov(
-            [(scale, placed.array)],
-            None,
-            self.put(np.zeros(100, np.float32)).array,
-            beta=0.5,
-            lr=0.5,
-            new_momentum=momentum.array,
-            new_master=master.array,
-        )
+        terms = [(scale, self.put(x))]
+        combined, momentum, master = (self.blank((100,)) for _ in range(3))
+        self.combine(terms, combined)
+        assert_near(combined.values(), expected, rtol=3e-7, atol=1e-45)
+        self.nesterov(terms, None, self.put(np.zeros_like(x)), momentum, master, beta=0.5, lr=0.5)
         assert_near(momentum.values(), expected, rtol=3e-7, atol=1e-45)
         assert_near(master.values(), -0.75 * expected, rtol=1e-6, atol=3e-45)
 
@@ -154,26 +136,14 @@ class BackendArithmetic(OverArrays):
     def test_exact_opposites_cancel(self, scale: float) -> None:
         """Adding a term to its exact opposite gives exactly zero, without a rounding error."""
         x = draw((5000,), seed=12) * np.float32(1e5)
-        backend = self.make_backend()
         plus = self.put(x)
         minus = self.put(-x)
-        out = self.blank(x.shape)
         both = self.blank(x.shape)
         momentum = self.blank(x.shape)
-        backend.accumulate(out.array, plus.array, keep=0.0, scale=scale)
-        backend.accumulate(out.array, minus.array, keep=1.0, scale=scale)
-        terms = [(scale, plus.array), (scale, minus.array)]
-        backend.combine(terms, both.array)
-        backend.nesterov(
-            terms,
-            None,
-            plus.array,
-            beta=0.9,
-            lr=0.7,
-            new_momentum=momentum.array,
-            new_master=minus.array,
-        )
-        for placed in (out, both, momentum):
+        terms = [(scale, plus), (scale, minus)]
+        self.combine(terms, both)
+        self.nesterov(terms, None, plus, momentum, minus)
+        for placed in (both, momentum):
             assert not placed.values().any()
         assert equal(minus.values(), x)
 
@@ -186,10 +156,10 @@ class BackendArithmetic(OverArrays):
         expected = np.zeros(shape, np.float32)
         for seed, coefficient in enumerate(COEFFICIENTS[:terms], start=12):
             values = draw(shape, seed, dtype)
-            delta.append((coefficient, self.put(values, dtype).array))
+            delta.append((coefficient, self.put(values, dtype)))
             expected = expected + values * np.float32(coefficient)
         out = self.blank(shape)
-        self.make_backend().combine(delta, out.array)
+        self.combine(delta, out)
         assert equal(out.values(), expected)
 
     @every_shape
@@ -205,15 +175,8 @@ class BackendArithmetic(OverArrays):
         old_momentum = draw(shape, seed=31) if with_momentum else np.zeros(shape, np.float32)
         new_momentum = self.blank(shape)
         new_master = self.blank(shape)
-        self.make_backend().nesterov(
-            [(coefficient, term.array) for coefficient, term in delta],
-            self.put(old_momentum).array if with_momentum else None,
-            self.put(master, dtype).array,
-            beta=0.9,
-            lr=0.7,
-            new_momentum=new_momentum.array,
-            new_master=new_master.array,
-        )
+        given = self.put(old_momentum) if with_momentum else None
+        self.nesterov(delta, given, self.put(master, dtype), new_momentum, new_master)
         momentum = 0.9 * wide(old_momentum) + total
         expected = wide(master) - 0.7 * (total + 0.9 * momentum)
         assert_near(new_momentum.values(), momentum, rtol=3e-7, atol=1e-6)
@@ -237,15 +200,7 @@ class BackendArithmetic(OverArrays):
             inputs = {"master": master, "first": first, "second": second, "twice": first}
             new_momentum = old_momentum if in_place else self.blank(shape)
             new_master = inputs[over] if in_place else self.blank(shape)
-            self.make_backend().nesterov(
-                [(coefficient, term.array) for coefficient, term in delta],
-                old_momentum.array,
-                master.array,
-                beta=0.9,
-                lr=0.7,
-                new_momentum=new_momentum.array,
-                new_master=new_master.array,
-            )
+            self.nesterov(delta, old_momentum, master, new_momentum, new_master)
             found.append((new_momentum.bytes(), new_master.bytes()))
         same = found[0] == found[1]
         assert same
@@ -262,25 +217,6 @@ class BackendArithmetic(OverArrays):
             total += coefficient * wide(values)
         return delta, total
 
-    @every_dtype
-    def test_part(self, dtype: str) -> None:
-        """``part`` returns a flat view, whether the array is writable or read-only."""
-        backend = self.make_backend()
-        values = draw((5, 7), seed=50, dtype=dtype)
-        placed = self.put(values, dtype)
-        read_only = put_bytes(backend, raw(values, dtype), dtype, (5, 7))
-        start = 4
-        stop = 15
-        backend.subtract(
-            backend.part(placed.array, start, stop),
-            backend.part(read_only.array, start, stop),
-            backend.part(placed.array, start, stop),
-        )
-        expected = values.reshape(-1).copy()
-        expected[start:stop] = 0
-        assert equal(placed.values().reshape(-1), expected)
-        assert backend.sum_of_squares(backend.part(placed.array, values.size, values.size)) == 0.0
-
     def test_read_only_inputs(self) -> None:
         """Inputs may lie in memory that cannot be written, and are not changed."""
         backend = self.make_backend()
@@ -290,21 +226,11 @@ class BackendArithmetic(OverArrays):
         y = put_bytes(backend, data[1], "F32", shape)
         out = self.blank(shape)
         other = self.blank(shape)
-        backend.sum_of_squares(x.array)
-        backend.dot(x.array, y.array)
-        backend.add(x.array, y.array, out.array)
-        backend.subtract(x.array, y.array, out.array)
-        backend.accumulate(out.array, x.array, keep=0.5, scale=2.0)
-        backend.combine([(0.5, x.array), (2.0, y.array)], out.array)
-        backend.nesterov(
-            [(0.5, x.array)],
-            y.array,
-            x.array,
-            beta=0.9,
-            lr=0.7,
-            new_momentum=out.array,
-            new_master=other.array,
-        )
+        ops.dot(self.device, x.stored, y.stored)
+        ops.add(self.device, x.stored, y.stored, out.stored)
+        ops.subtract(self.device, x.stored, y.stored, out.stored)
+        self.combine([(1.0, x), (2.0, y)], out)
+        self.nesterov([(1.0, x)], y, x, out, other)
         assert [x.bytes(), y.bytes()] == data
 
     def test_equal_inputs_give_equal_bytes_wherever_they_lie(self) -> None:
@@ -328,5 +254,6 @@ class BackendArithmetic(OverArrays):
         x = shifted(draw(shape, seed=50))
         y = shifted(draw(shape, seed=51))
         out = shifted(draw(shape, seed=50))
-        backend.combine([(0.3, x.array), (0.7, y.array)], out.array)
-        return backend.sum_of_squares(x.array), backend.dot(x.array, y.array), out.bytes()
+        self.combine([(0.3, x), (0.7, y)], out)
+        squares = ops.sum_of_squares(self.device, x.stored)
+        return squares, ops.dot(self.device, x.stored, y.stored), out.bytes()

@@ -1,4 +1,4 @@
-"""Compiles the numba kernels of ``numpy/kernels.py``, once a process has enough work for them.
+"""Compiles the numba kernels of ``kernels.py``, once a process has enough work for them.
 
 Compiling holds the interpreter's lock for many seconds, so a child process does it, and fills
 numba's cache. A thread then loads the kernels from there. Until then NumPy computes, and it goes on
@@ -27,13 +27,13 @@ from gradientmail.utils import exiting
 
 logger = logging.getLogger("gradientmail")
 
-KERNELS = "gradientmail.backend.numpy.kernels"
+KERNELS = "gradientmail.arithmetic.numpy.kernels"
 LARGE = 2**17
 """Calls on fewer elements do not count as work: kernels would save them little."""
 ENOUGH = 2**30
 """NumPy takes about as long for this many elements as the kernels take to compile."""
 PAYING = 2 * ENOUGH
-"""The kernels save about half of the time, so they pay if this many elements are still to come."""
+"""The kernels save up to half of the time, so they pay if this many elements are still to come."""
 LOAD_SECONDS = 60.0
 """A fork, and the exit, wait at most this long while the kernels load."""
 
@@ -121,8 +121,8 @@ def arithmetic_line() -> str:
 def _without_kernels(error: Exception) -> FeatureOff:
     return FeatureOff(
         subject="kernels",
-        detail=f"A large model's arithmetic runs without fused kernels ({error}), and takes over "
-        "twice as long",
+        detail=f"A large model's arithmetic runs without fused kernels ({error}), and takes about "
+        "half as long again",
         advice="To install them: pip install numba",
     )
 
