@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # The checks of .ci/run. The part "oldest-torch" is the function `part_oldest_torch`.
 
-CHANGE=(lint types docs tests trainers)
+CHANGE=(lint types docs tests trainers gpu)
 # Each of these keeps about one core busy, so two run at a time. The long ones come first.
 ONE_CORE=(
     frameworks oldest-trainers transformers-4.57 deepspeed python-3.13 oldest-frameworks
@@ -36,6 +36,16 @@ part_tests() {
 part_trainers() {
     use_pinned --group trainers
     pytest -n 2 --dist loadfile tests/integrations
+}
+
+# On a CPU, both run tiny.
+part_gpu() {
+    local status=0
+    use_pinned --group trainers
+    uv pip install --quiet flax jax optax  # the group "frameworks" would also bring TensorFlow
+    pytest -n 3 tests/gpu || status=1
+    python benchmarks/on_gpu.py || status=1
+    return $status
 }
 
 # The stage "release". Another version repeats only the tests that it can affect.
@@ -88,13 +98,13 @@ part_deepspeed() {
 part_oldest_torch() {
     use_versions -r .ci/oldest-torch.txt
     pytest -n 0 tests/backend tests/commands/test_doctor_{device,cuda}.py tests/session/loop \
-        --ignore tests/backend/numpy/test_kernels.py -k "not mlx and not TestNumpyBackend"
+        -k "not mlx and not TestNumpyBackend"
 }
 
 part_oldest_extras() {
     use_versions -r .ci/oldest-extras.txt
     pytest -n 0 tests/algorithm/test_recorded_runs.py tests/exchange/test_compression.py \
-        tests/backend/test_mlx_sessions.py tests/backend/numpy/test_{sessions,kernels}.py \
+        tests/backend/test_mlx_sessions.py tests/backend/numpy/test_sessions.py tests/arithmetic/test_kernels.py \
         tests/session/test_agreement.py tests/mailbox/s3/test_training.py -m "not soak"
 }
 
