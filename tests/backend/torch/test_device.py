@@ -7,6 +7,7 @@ import threading
 import time
 from collections import Counter
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,15 +16,18 @@ from tests.backend.contract.arithmetic import BackendArithmetic
 from tests.backend.contract.formats import BackendFormats
 from tests.backend.contract.limits import BackendRange
 from tests.backend.contract.sums import BackendSums
-from tests.backend.late_gpu import simulated_late
+from tests.backend.late_gpu import OnLateGpu, simulated_late
 from tests.session.models import QUICK, Keeping
 from torch import nn
 
 import gradientmail as gm
 from gradientmail.arithmetic.agreement import Agreement
 from gradientmail.arithmetic.numpy.host import HOST_DEVICE
+from gradientmail.arithmetic.operations import sum_of_squares
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend, TorchDeviceBackend
+from gradientmail.backend.torch import model as torch_model
+from gradientmail.backend.torch.cuda import Reading
 from gradientmail.backend.torch.device import CudaDevice
 from gradientmail.features.merging.spectral import flatten
 from gradientmail.verification import verify
@@ -153,6 +157,38 @@ def test_a_gpu_that_is_nearly_full_is_left_to_the_training(gpu, caplog):
     assert torch.equal(first, second)
     assert not gpu.chunks
     assert caplog.text.count("has only 512 MiB to spare") == 1
+
+
+def test_an_allocator_without_statistics_keeps_its_gpu(gpu, caplog):
+    """That is any of PyTorch's pluggable allocators."""
+    caplog.set_level(logging.INFO)
+    failure = RuntimeError("it does not yet support getDeviceStats")
+    with patch.object(torch.cuda, "memory_stats_as_nested_dict", side_effect=failure):
+        _, (first, second) = train((net("cuda"), {}), (net("cpu"), {}))
+    assert torch.equal(first, second)
+    assert not gpu.chunks
+    assert caplog.text.count("getDeviceStats") == 1
+
+
+def test_results_reach_the_host_if_no_memory_can_be_pinned(gpu, monkeypatch):
+    to_host = OnLateGpu.cpu
+
+    def unpinned(tensor, non_blocking=False):
+        if non_blocking:
+            raise RuntimeError("CUDA error: out of memory")
+        return to_host(tensor)
+
+    monkeypatch.setattr(OnLateGpu, "cpu", unpinned)
+    assert float(Reading(torch.full((), 3.0, device="cuda"))) == 3
+    device = TorchDeviceBackend().device
+    assert sum_of_squares(device, Stored("F32", 4, np.ones(4, "f4").data.cast("B"))) == 4
+    assert gpu.chunks
+
+
+def test_a_tensor_with_huge_rows_is_loaded_in_small_chunks():
+    experts = torch.empty((8, 4096, 14336), device="meta")
+    sizes = [chunk.numel() for [chunk] in torch_model._chunks([experts])]
+    assert (sum(sizes), max(sizes) <= torch_model.GPU_CHUNK) == (experts.numel(), True)
 
 
 def test_after_the_first_steps_no_step_waits_for_the_gpu(gpu, tmp_path):

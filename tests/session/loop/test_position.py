@@ -322,10 +322,11 @@ def test_a_replayed_step_after_the_end_leaves_the_final_model(is_reported):
     seen = []
     with script.session(store, restart=True) as session:
         for _ in session.steps(48, samples=8, every=()):
-            for weight in script.model.parameters():
-                weight.data += 1
-            if is_reported:
-                session.step()
-                seen.append(values(script.model))  # where a script saves its model
+            for _ in range(2):
+                for weight in script.model.parameters():
+                    weight.data += 1
+                if is_reported:
+                    session.step()
+                    seen.append(values(script.model))  # where a script saves its model
     seen.append(values(script.model))
-    assert [torch.equal(each, commit(store)) for each in seen] == [True] * (1 + is_reported)
+    assert [torch.equal(each, commit(store)) for each in seen] == [True] * (1 + 2 * is_reported)

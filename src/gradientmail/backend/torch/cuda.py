@@ -4,12 +4,12 @@ import ctypes
 import math
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
 from gradientmail.backend.torch.framework import Tensor, torch
-from gradientmail.events.reporting import inform
+from gradientmail.events.reporting import in_words, inform
 
 RELAXED = 2
 """The driver's ``CU_STREAM_CAPTURE_MODE_RELAXED``."""
@@ -69,12 +69,19 @@ def is_capturing() -> bool:
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
+def to_host(tensor: Tensor) -> Tensor:
+    """Return a copy on the host. From CUDA, it is complete only once the current stream is."""
+    with suppress(RuntimeError):  # a copy that does not block needs pinned memory
+        return tensor.to("cpu", non_blocking=tensor.is_cuda, copy=True)
+    return tensor.to("cpu", copy=True)
+
+
 class Reading:
     """A copy of a tensor on its way to the host. On CUDA, making one does not wait for the GPU."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._device = tensor.device
-        self._host = tensor.detach().to("cpu", non_blocking=tensor.is_cuda, copy=True)
+        self._host = to_host(tensor.detach())
         self._done = recorded(torch.cuda.current_stream(self._device)) if tensor.is_cuda else None
 
     def is_ready(self) -> bool:
@@ -114,14 +121,18 @@ class Room:
         if not self.is_open or now < self._looked_at + LOOK_SECONDS:
             return self.is_ample
         self._looked_at = now
-        spare = self._spare_bytes()
+        try:
+            spare = self._spare_bytes()
+            reason = f"has only {max(spare, 0) >> 20} MiB to spare"
+        except RuntimeError as error:  # a pluggable allocator keeps no statistics
+            spare = 0
+            reason = f"does not report its use ({in_words(error)})"
         self.is_ample = spare >= SPARE_BYTES
         if not (self.is_ample or self._was_short):
             self._was_short = True
             inform(
-                f"{self._device} has only {max(spare, 0) >> 20} MiB to spare, so its memory is "
-                "left to training, and rounds are computed on the host. To use the GPU, free "
-                f"{SPARE_BYTES >> 30} GiB, as with a smaller batch"
+                f"{self._device} {reason}, so its memory is left to training, and rounds are "
+                f"computed on the host. They use a GPU that has {SPARE_BYTES >> 30} GiB to spare"
             )
         return self.is_ample
 

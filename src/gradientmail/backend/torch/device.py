@@ -6,7 +6,7 @@ from typing import Any, override
 
 from gradientmail.arithmetic.accelerator import LEAST_ON_GPU, Accelerator
 from gradientmail.arithmetic.library import Array, ArrayLibrary
-from gradientmail.backend.torch.cuda import Room, recorded, side_stream, using
+from gradientmail.backend.torch.cuda import Room, recorded, side_stream, to_host, using
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.utils.buffers import BufferPool
 
@@ -114,7 +114,7 @@ class CudaDevice(TorchDevice):
 
     @override
     def to_numpy(self, array: Tensor) -> Array:
-        on_host = array.to("cpu", non_blocking=True)
+        on_host = to_host(array)
         self._wait()
         return on_host.numpy()
 

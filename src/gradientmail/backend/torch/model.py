@@ -278,13 +278,16 @@ def _compute(formula: Callable[..., Tensor], tensors: Sequence[Tensor]) -> None:
 
 
 def _chunks(tensors: Sequence[Tensor]) -> Iterator[Sequence[Tensor]]:
-    """Cut tensors of one shape into matching chunks of whole rows."""
+    """Cut tensors of one shape into matching chunks of whole rows, or of parts of a large row."""
     first = tensors[0]
     most = CPU_CHUNK if first.is_cpu else GPU_CHUNK
     if first.numel() <= most:
-        return iter([tensors])
-    rows = max(most * len(first) // first.numel(), 1)
-    return zip(*(tensor.split(rows) for tensor in tensors), strict=True)
+        yield tensors
+    elif rows := most * len(first) // first.numel():
+        yield from zip(*(tensor.split(rows) for tensor in tensors), strict=True)
+    else:
+        for row in zip(*tensors, strict=True):
+            yield from _chunks(row)
 
 
 def stored_once(target: Tensor, *sources: Tensor) -> list[Tensor]:

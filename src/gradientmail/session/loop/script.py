@@ -118,9 +118,12 @@ class Script:
             tensor.copy_(kept)
         self._is_undone = True
 
-    def undo_replay(self) -> None:
-        """Call ``undo_step`` unless a hook has, since the replay of a CUDA graph fires none."""
-        if self.hooks.may_replay and not self._is_undone:
+    def undo_replay(self, *, is_reported: bool) -> None:
+        """Undo a step that may have fired no hook, such as the replay of a CUDA graph.
+
+        Without a report, a change after an undone step is the script's own, and stays.
+        """
+        if self.hooks.may_replay and (is_reported or not self._is_undone):
             self.undo_step()
 
     def release(self) -> None:

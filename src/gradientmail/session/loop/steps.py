@@ -67,7 +67,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
             raise
         finally:
             if is_final:
-                loop.script.undo_replay()
+                loop.script.undo_replay(is_reported=False)
         if loop.has_ended_run and loop.is_released:  # by a `break` after `end_run`
             return
         clock.end_iteration(_next_required(step + 1, last, intervals or ()))
