@@ -29,7 +29,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 aten = torch.ops.aten
 DEVICE = torch.device("cuda", 0)
-FACTORIES = ("empty", "empty_like", "full", "ones", "zeros", "zeros_like")
+FACTORIES = ("empty", "empty_like", "full", "ones", "randint", "zeros", "zeros_like")
 VIEWS = ("reshape", "swapaxes", "view", "__getitem__")
 LIBRARY = f"{os.sep}src{os.sep}gradientmail{os.sep}"
 _lock = threading.RLock()
@@ -198,7 +198,14 @@ class OnLateGpu(OnGpu):
     def record_stream(self, stream):
         getattr(self, "used_on", []).append(stream)  # a kernel's result is never reused
 
+    def __deepcopy__(self, _):
+        copy = self.detach().clone()
+        is_parameter = isinstance(self, torch.nn.Parameter)
+        return torch.nn.Parameter(copy, self.requires_grad) if is_parameter else copy
+
     def to(self, target=None, *_, non_blocking=False, device=None, **__):
+        if isinstance(target, OnLateGpu):
+            target = target.dtype
         target = target or device
         # PyTorch's optimizers ask for their parameters' true device, and need not wait for it.
         if non_blocking and isinstance(target, torch.device):

@@ -1,13 +1,13 @@
 """Made-up data, a small model, and the parts of a PyTorch script that the situations share."""
 
 import torch
-from tests.gpu.device import DEVICE, IS_CUDA, IS_LATE, IS_TINY
+from tests.gpu.device import DEVICE, IS_CUDA, IS_TINY
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 EPOCHS = 3
-BATCHES = 100 if IS_LATE else 200
+BATCHES = 200
 STEPS = EPOCHS * BATCHES
 BATCH = 32 if IS_TINY else 128
 RATE = 2e-3 if IS_TINY else 2e-4
