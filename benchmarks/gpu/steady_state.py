@@ -77,7 +77,8 @@ def steady_window(node: Result, until_round: float) -> Window | None:
         return None
     if rounds > fragments:
         rounds -= rounds % fragments
-    first, last = commits[0], commits[rounds]
+    first = commits[0]
+    last = commits[rounds]
     numbers = range(first["round"] + 1, last["round"] + 1)
     return Window(first["at"], last["at"], rounds / fragments, numbers)
 

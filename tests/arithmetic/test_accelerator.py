@@ -6,6 +6,7 @@ from contextlib import nullcontext
 
 import numpy as np
 import pytest
+import torch
 
 from gradientmail.arithmetic import operations
 from gradientmail.arithmetic.accelerator import Accelerator
@@ -133,3 +134,25 @@ def test_all_of_a_pools_threads_use_the_device_through_one():
     assert pool.run(lambda: operations.sum_of_squares(device, x)) == sum(n * n for n in range(50))
     pool.others.shutdown()
     assert len(set(device.threads)) == 1
+
+
+@pytest.mark.parametrize("count", [20_000, 100_003, 600_001])
+def test_pytorchs_sums_do_not_depend_on_its_number_of_threads(count):
+    """From 32,768 elements on, PyTorch may sum on several threads, in another order."""
+    values = np.random.default_rng(count).standard_normal((2, count), np.float32)
+    x, y = (Stored("F32", count, row.data.cast("B")) for row in values)
+    device = TorchBackend().device
+    found = set()
+    for number in (1, 2, 3):
+
+        def sums(chosen, number=number):
+            before = torch.get_num_threads()
+            torch.set_num_threads(number)  # on the device's own thread
+            try:
+                chunk = chosen.chunk(0, count)
+                return chunk.squares(x), chunk.dot(chunk.read(x), chunk.read(y))
+            finally:
+                torch.set_num_threads(before)
+
+        found.add(device.run(sums, count))
+    assert len(found) == 1

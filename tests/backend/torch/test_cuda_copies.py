@@ -5,6 +5,7 @@ import weakref
 
 import pytest
 import torch
+from tests.backend.devices import simulated
 from tests.backend.late_gpu import DEVICE, simulated_late
 
 from gradientmail.backend import TorchBackend
@@ -148,3 +149,17 @@ def test_a_commit_is_loaded_without_a_wait(gpu, has_room, load, expected):
     del commit, origin
     assert gpu.waits == []
     assert weight.cpu().tolist() == [expected] * 4
+
+
+@pytest.mark.parametrize("mixing", [0.0, 0.25])
+@pytest.mark.parametrize("case", ["full", "staged before the model moved", "mps"])
+def test_a_commit_reaches_a_model_whatever_its_device_allows(case, mixing):
+    with simulated("mps" if case == "mps" else "cuda") as device:
+        model = device.model(torch.full((4,), 4.0))
+        parameters = TorchBackend().bind(model)
+        parameters.use_free_memory()
+        if case == "full":
+            device.room = 0
+        commit = {"0": torch.full((4,), 8.0)}
+        parameters.apply(commit if "moved" in case else parameters.stage(commit), mixing=mixing)
+        assert model[0].data.cpu().tolist() == [8.0 - 4.0 * mixing] * 4
