@@ -17,7 +17,7 @@ from tests.sizes import select
 
 from gradientmail.arithmetic.numpy.compiler import COMPILER
 
-pytest.register_assert_rewrite("tests.session.job.contract")
+pytest.register_assert_rewrite("tests.backend.contract", "tests.session.job.contract")
 
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
