@@ -40,7 +40,7 @@ SESSION_DEFAULTS = {
 NODE_OPTIONS = sorted(
     SESSION_DEFAULTS.keys()
     - {"algorithm", "buffers", "callbacks", "group", "learner_id", "stop_on"}
-    - {"restart", "changes"}
+    - {"config", "restart", "changes"}
     - {"optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 )
 """The keywords of ``Session`` that ``--set`` takes. The others come from flags or the trainer."""

@@ -65,7 +65,7 @@ class Intent:
     has_seen_unfinished: bool = False
 
     @classmethod
-    def checked(cls, restart: object, changes: object) -> "Intent":
+    def checked(cls, restart: object, changes: object, config: object = None) -> "Intent":
         """Raise ``TypeError`` for an argument of the wrong kind."""
         if not isinstance(restart, bool) and restart != LATE:
             raise TypeError(f"restart must be True or False, not {restart!r}")
