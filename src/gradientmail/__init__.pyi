@@ -34,6 +34,7 @@ from .errors import (
     MailboxRefused as MailboxRefused,
     MailboxUnavailable as MailboxUnavailable,
     MissingExtra as MissingExtra,
+    MissingFolder as MissingFolder,
     PayloadCorrupt as PayloadCorrupt,
     ProtocolError as ProtocolError,
     RunConfigMismatch as RunConfigMismatch,

@@ -6,6 +6,7 @@
     ├── ProtocolError           what the mailbox holds cannot be used
     │   ├── RunConfigMismatch   the run there was created with other options
     │   ├── SchemaMismatch      the run there trains another model
+    │   ├── MissingFolder       a reader's folder does not exist (also a FileNotFoundError)
     │   └── PayloadCorrupt      an object's bytes are not what its record says
     ├── TrainingIncomplete      the run's commits lack much of this node's training
     │   └── RunLost             the run was deleted or replaced (also a ProtocolError)
@@ -24,7 +25,7 @@ class GradientMailError(Exception):
     """Base of all errors of this package."""
 
     def _render_traceback_(self) -> list[str]:
-        """The lines that IPython shows. The message says what to do; ``%debug`` has the frames."""
+        """The lines that IPython shows. The message says what to do."""
         return "".join(traceback.format_exception_only(self)).splitlines()
 
 
@@ -53,6 +54,13 @@ class SchemaMismatch(ProtocolError):
 
 class PayloadCorrupt(ProtocolError):
     """A payload's bytes do not match the record that refers to it. The message names the key."""
+
+
+class MissingFolder(ProtocolError, FileNotFoundError):
+    """The folder that was to be read does not exist, so it holds no run."""
+
+    def __str__(self) -> str:
+        return f"{self.filename}: {self.strerror}"
 
 
 class TrainingIncomplete(GradientMailError):

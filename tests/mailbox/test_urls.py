@@ -107,7 +107,7 @@ MALFORMED = {
         "",
         " run",
         "run\n",
-        "~/run",
+        "~nobodyhere/run",
         "C:\\runs",
         "c:/runs",
         "runs\\x",

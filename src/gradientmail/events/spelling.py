@@ -1,8 +1,11 @@
 """Spells options in messages as Python arguments, or as flags under ``gradientmail run``."""
 
 import json
+import shlex
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
+
+from gradientmail.utils.cells import is_in_cell
 
 FLAGS = {
     'deal="name"': "--deal NAME",
@@ -47,15 +50,22 @@ def use_flags() -> None:
     _in_use.update(FLAGS)
 
 
-def as_user_writes(advice: str) -> str:
-    """Return ``advice``, with flags in the place of arguments after ``use_flags``."""
+def as_user_writes(advice: str, address: str = "") -> str:
+    """Return ``advice`` for the run at ``address``. After ``use_flags``, it names flags."""
     for argument, flag in _in_use.items():
         advice = advice.replace(argument, flag)
-    return advice
+    return advice.replace("restart=True", _with_command("restart=True", "--restart", address))
 
 
-def changes_as_user_writes(names: Collection[str]) -> str:
-    """Spell the argument that states a change of these settings."""
-    if _in_use:
-        return " ".join(f"--change {name}" for name in names)
-    return f"changes={json.dumps(list(names))}"
+def changes_as_user_writes(names: Collection[str], address: str = "") -> str:
+    """Spell the argument that states a change of these settings in the run at ``address``."""
+    flags = " ".join(f"--change {shlex.quote(name)}" for name in names)
+    return flags if _in_use else _with_command(f"changes={json.dumps(list(names))}", flags, address)
+
+
+def _with_command(argument: str, flags: str, address: str) -> str:
+    """Add the command that passes ``argument`` for one start. A notebook has no such command."""
+    if is_in_cell():
+        return argument
+    url = shlex.quote(address) if address else "<this run's address>"
+    return f"{argument} (or, without an edit: gradientmail run {url} {flags} -- ...)"

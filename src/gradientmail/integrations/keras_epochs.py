@@ -17,6 +17,7 @@ from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
 from gradientmail.integrations.common.wrapping import Method, mute, wrap
 from gradientmail.integrations.keras_data import EpochBatches, ShardedData
+from gradientmail.utils.tracebacks import PlainRefusals
 
 SPARE_EPOCHS = 100
 """``fit`` repeats its last epoch at most this often, to make up for steps that were lost."""
@@ -155,6 +156,7 @@ def follow_runs() -> None:
     method = keras.Model.fit
     signature = inspect.signature(method)
 
+    @PlainRefusals()
     @wraps(method)
     def fit(*args: Any, **kwargs: Any) -> Any:
         call = signature.bind(*args, **kwargs)

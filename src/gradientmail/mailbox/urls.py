@@ -25,6 +25,7 @@ from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.utils.checks import with_home
 from gradientmail.utils.clock import MonotonicClock
 from gradientmail.utils.fork_safety import lock_over_forks
 
@@ -95,8 +96,8 @@ _memory_mailboxes_lock = lock_over_forks()
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
     """Open a folder, or a URL: ``ssh://``, ``s3://``, ``hf://``, ``gs://``, ``az://``, ``memory://``.
 
-    A plain path is taken literally, and may be relative to the current directory. A leading ``~``
-    is refused, not expanded. Percent-encoding is decoded only in URLs. ``create=False`` is for
+    A plain path may be relative to the current directory, or begin with ``~`` for the home
+    folder. Percent-encoding is decoded only in URLs. ``create=False`` is for
     readers: a missing local folder is then a ``FileNotFoundError``.
 
     ``ssh://user@host:port/path`` is a folder that the program ``ssh`` reaches without asking. User
@@ -230,7 +231,7 @@ def path_of(url: str) -> str | None:
         return None
     if os.name != "nt" and re.search(r"^[A-Za-z]:(/|$)|\\", url):
         raise ValueError("this is a Windows path; on this system, use / as the separator")
-    return _local(url)
+    return with_home(_local(url))
 
 
 def s3_arguments(url: str) -> dict[str, Any]:

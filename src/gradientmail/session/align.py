@@ -46,8 +46,10 @@ from gradientmail.session.ranks.process_group import connect
 from gradientmail.utils import open_sessions
 from gradientmail.utils.schema import OUTSIDE
 from gradientmail.utils.systems import require_posix
+from gradientmail.utils.tracebacks import PlainRefusals
 
 
+@PlainRefusals()
 def align(
     model: object,
     mailbox: Mailbox | str | Path,

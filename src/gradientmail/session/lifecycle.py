@@ -44,6 +44,7 @@ from gradientmail.utils import child_processes, open_sessions, stop_signals
 from gradientmail.utils.cells import is_in_cell
 from gradientmail.utils.loop_thread import is_background_thread
 from gradientmail.utils.open_sessions import OpenSession
+from gradientmail.utils.tracebacks import PlainRefusals
 
 
 class Driver(NamedTuple):
@@ -173,6 +174,7 @@ class Lifecycle:
         """Whether the mailbox holds a run. Ranks cannot agree on that before they have joined."""
         return self._arguments is None or has_ranks() or bool(run_id_in(self._arguments.mailbox))
 
+    @PlainRefusals()
     def join(self, driver: Driver) -> None:
         """Create the run, or load its newest commits into the model."""
         arguments = self._arguments

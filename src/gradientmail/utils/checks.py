@@ -42,6 +42,11 @@ def share_of(name: str, value: float) -> float:
     return float(value)
 
 
+def with_home(address: str) -> str:
+    """Return a folder's address with a leading ``~`` expanded, and otherwise as it is."""
+    return str(expanded("mailbox", address)) if address.startswith("~") else address
+
+
 def expanded(name: str, path: str | Path) -> Path:
     """Return ``path`` with its ``~`` expanded; else raise an error that names ``name``."""
     try:

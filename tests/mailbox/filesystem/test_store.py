@@ -119,7 +119,7 @@ def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path):
     ("path", "create", "error"),
     [
         ("", True, ValueError),
-        ("~/runs", True, ValueError),
+        ("~nobodyhere/runs", True, ValueError),
         ("s3://bucket/run", True, ValueError),
         ("file", True, NotADirectoryError),
         ("file/deeper/run", True, NotADirectoryError),

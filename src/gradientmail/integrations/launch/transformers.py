@@ -14,6 +14,7 @@ from gradientmail.integrations.transformers.callback import (
     Trainer,
     offer_checkpoints,
 )
+from gradientmail.utils.tracebacks import PlainRefusals
 
 
 class _AddedCallback(GradientMailCallback):
@@ -47,6 +48,7 @@ def add_callback_early() -> None:
     offer_checkpoints()
     method = Trainer.train
 
+    @PlainRefusals()
     @wraps(method)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         callbacks = trainer.callback_handler.callbacks

@@ -13,6 +13,7 @@ from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.run_position import RunPosition
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.utils.tracebacks import PlainRefusals
 
 
 class BeforeFit:
@@ -32,6 +33,7 @@ def _wrap_fit(trainer_class: Any) -> None:
     """A trainer without our callback is not affected."""
     method = trainer_class.fit
 
+    @PlainRefusals()
     @wraps(method)
     def fit(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         with ExitStack() as undo:

@@ -35,6 +35,7 @@ from gradientmail.integrations.transformers.train_call import TrainCall, whole_j
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 from gradientmail.upgrade import checkpoints as upgrade
+from gradientmail.utils.tracebacks import PlainRefusals
 
 PRINTERS = (PrinterCallback, ProgressCallback)
 
@@ -268,6 +269,7 @@ def offer_checkpoints() -> None:
     """
     method = Trainer.train
 
+    @PlainRefusals()
     @wraps(method)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         for callback in trainer.callback_handler.callbacks:

@@ -25,7 +25,7 @@ from itertools import pairwise
 from multiprocessing.context import get_spawning_popen
 from typing import Any, Self
 
-from gradientmail.errors import MailboxUnavailable
+from gradientmail.errors import MailboxUnavailable, MissingFolder
 from gradientmail.mailbox.base import (
     POOLED_BYTES,
     RESERVED,
@@ -49,6 +49,7 @@ from gradientmail.mailbox.filesystem.placing import discard, look_again
 from gradientmail.mailbox.filesystem.presence import Presence
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.utils.buffers import HOST
+from gradientmail.utils.checks import with_home
 
 URL = re.compile(r"(s3[an]?|gs|az|abfss?|hf|https?|ssh|file|memory):/|.*://", re.IGNORECASE)
 """Matches a URL, also one that has lost a slash in a ``pathlib.Path``."""
@@ -86,7 +87,7 @@ class FilesystemMailbox:
         self._flushed: set[str] = set()
         if not once_shared(self.path, _is_folder, self.path):
             if not create:
-                raise FileNotFoundError(errno.ENOENT, "there is no such folder", self.path)
+                raise MissingFolder(errno.ENOENT, "there is no such folder", self.path)
             with translated("making the mailbox", self.path):
                 once_shared(self.path, make_root, self.path)
             with suppress(OSError):  # this user may be unable to read the parent
@@ -357,9 +358,7 @@ def _checked_path(path: str) -> str:
             "a folder's path is not the URL of a store: pass the URL as a string, such as "
             '"s3://bucket/prefix", to Session or open_mailbox'
         )
-    if path.startswith("~"):
-        raise ValueError(f"{path!r}: ~ is not expanded here; write the full path")
-    return path
+    return with_home(path)
 
 
 def _is_folder(root: str) -> bool:

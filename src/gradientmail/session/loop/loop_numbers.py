@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Generator, Iterator
 
+from gradientmail.utils.tracebacks import PlainRefusals
+
 
 class LoopNumbers(Iterator[int]):
     """Yields a loop's numbers, and notices a ``break`` even if the script keeps it in a variable.
@@ -15,13 +17,15 @@ class LoopNumbers(Iterator[int]):
         self._numbers = numbers
         self._note_left = note_left
 
+    @PlainRefusals()
     def __next__(self) -> int:
         return next(self._numbers)
 
     def __iter__(self) -> Iterator[int]:  # noqa: PYI034
         try:
-            for number in self._numbers:  # noqa: UP028  `yield from` would close them
-                yield number
+            with PlainRefusals():
+                for number in self._numbers:  # noqa: UP028  `yield from` would close them
+                    yield number
         except GeneratorExit:
             self._note_left()
             raise

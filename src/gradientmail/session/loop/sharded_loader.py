@@ -13,6 +13,7 @@ from gradientmail.session.loader_readers import note_batch, open_shard
 from gradientmail.session.loop.batch_size import BatchSizes, samples_or_one
 from gradientmail.session.loop.timeline import LoopData
 from gradientmail.session.loop.training_loop import TrainingLoop
+from gradientmail.utils.tracebacks import with_plain_refusals
 
 _END: Any = object()
 
@@ -29,7 +30,7 @@ class ShardedLoader[T]:
 
     def __iter__(self) -> Iterator[T]:
         self._reader.forget_pass(begins_another=True)
-        return self._iterate(self._reader)
+        return with_plain_refusals(self._iterate(self._reader))
 
     def __len__(self) -> int:
         return self._reader.length_for_script()
