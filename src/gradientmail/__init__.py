@@ -8,6 +8,8 @@ frameworks, call ``session.step(samples=...)`` after every optimizer step.
 
 from lazy_loader import attach_stub
 
+from gradientmail.utils import import_time as _import_time  # noqa: F401 (it notes the time)
+
 _import_name, __dir__, _names = attach_stub(__name__, __file__)
 # A star import must not replace a script's own ``mailbox`` or ``backend`` by a subpackage.
 _SUBPACKAGES = ("backend", "errors", "mailbox", "patterns", "training_files", "verification")

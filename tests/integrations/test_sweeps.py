@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 
+import lightning as L
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -24,6 +25,7 @@ import gradientmail as gm
 from gradientmail.features.admission import admission
 from gradientmail.integrations.common import sweep
 from gradientmail.integrations.launch import trainings
+from gradientmail.integrations.lightning import GradientMailCallback as LightningCallback
 from gradientmail.node.records import Exchange
 
 
@@ -112,6 +114,47 @@ def test_trials_that_differ_only_in_a_seed_or_in_their_data_are_told_apart(monke
         transformers(Script(sweep=True, **OPTIONS), num_train_epochs=1, seed=seed)
     start_process(monkeypatch)
     assert [train(2, 24), train(1, 24), train(1, 12)] == [1, 0, 2]
+
+
+@in_both_trainers
+def test_trials_are_told_apart_by_their_config(train, monkeypatch):
+    start_process(monkeypatch)
+    for noise in (1, 2):
+        for_epochs(train, 1, config={"noise": noise})
+    start_process(monkeypatch)
+    assert len(for_epochs(train, 1, config={"noise": 2}, restart=True).rates) == 1
+    assert len(for_epochs(train, 1, config={"noise": 3}, restart=True).rates) == 12
+    assert runs() == ["trial-0", "trial-1", "trial-2"]
+
+
+def test_a_trial_answers_only_its_own_hyperparameters(monkeypatch):
+    """Numbers above 1 refuse no node, since they may be workers."""
+
+    class Module(L.LightningModule):
+        def __init__(self, temperature):
+            super().__init__()
+            self.save_hyperparameters()
+            self.weight = torch.nn.Parameter(torch.zeros(1))
+
+        def training_step(self, batch, _):
+            if self.hparams.temperature == 4 and self.global_step == 10:
+                self.trainer.should_stop = True
+            return (self.weight - self.hparams.temperature).square().sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.2)
+
+    def fit(temperature):
+        start_process(monkeypatch)
+        module = Module(temperature)
+        callback = LightningCallback(RUN, total_samples="trainer", sweep=True, restart=True)
+        quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        trainer = L.Trainer(max_epochs=1, callbacks=[callback], accelerator="cpu", **quiet)
+        trainer.fit(module, torch.utils.data.DataLoader(torch.arange(30.0)))
+        return round(module.weight.item())
+
+    assert [fit(temperature) for temperature in (2, 4, 8, 2)] == [2, 4, 8, 2]
+    assert runs() == ["trial-0", "trial-1", "trial-2"]
 
 
 def test_a_deleted_sweep_begins_again_at_its_first_trial(monkeypatch):

@@ -30,7 +30,7 @@ def job_of(
     settings = {"optimizer": type(optimizer).__name__}
     config = _initial_config(optimizer, own_batches)
     if learning_rate is not None:
-        config["learning_rate"] = None
+        config.pop("learning_rate", None)
         for progress in DESCRIBED_AT:  # in as many digits as machines agree on
             rate = float(learning_rate(progress))
             settings[f"learning_rate.{100 * progress:.0f}"] = f"{rate:.3g}"

@@ -1,29 +1,40 @@
 """Finds the source files of the running script's own project, and hashes them."""
 
-import hashlib
+import os
+import subprocess
 import sys
 import sysconfig
-import tokenize
+import time
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import NamedTuple
 
+from gradientmail.utils.cells import is_in_cell
+from gradientmail.utils.code_digests import code_digest
+from gradientmail.utils.import_time import IMPORTED_AT
+
 ROOT_MARKERS = ("pyproject.toml", "setup.py", ".git")
 _PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
+
+_hashed: dict[Path, tuple[float, str]] = {}
+"""For each file, when the version that was last hashed had been written, and its hash."""
 
 
 class Source(NamedTuple):
     """A source file of the script's project."""
 
-    path: str
-    """Relative to the project's folder."""
+    file: Path
+    name: str
+    """Its path in the project's folder."""
     digest: str
-    """A hash of its code, without comments, blank lines and line endings."""
+    """The hash of the code that was imported; empty if the file has been overwritten since."""
 
 
 def project_sources() -> dict[str, Source]:
-    """Return the project's modules that are imported by now, by name.
+    """Return the project's modules that are imported by now, by name, unless git ignores them.
 
     The project is the closest folder around the script that has one of ``ROOT_MARKERS``, or else
     the script's folder. For a notebook or an installed command, that is the working folder.
@@ -33,17 +44,48 @@ def project_sources() -> dict[str, Source]:
     own.pop("__mp_main__", None)  # multiprocessing's second name for the script
     sources: dict[str, Source] = {}
     with suppress(OSError):  # the working folder may be gone
-        start = own["__main__"].resolve().parent if "__main__" in own else Path.cwd()
+        own = {name: file.resolve() for name, file in sorted(own.items())}
+        start = own["__main__"].parent if "__main__" in own else Path.cwd()
         root = next(filter(_is_root, (start, *start.parents)), start)
-        for name, file in sorted(own.items()):
-            # A file may be elsewhere, deleted, or in the middle of an edit.
-            with suppress(OSError, ValueError, SyntaxError, tokenize.TokenError):
-                path = file.resolve()
-                inside = path.relative_to(root)
-                is_cache = any(part.startswith(".") for part in inside.parts)
-                if name == "__main__" or not is_cache:
-                    sources[name] = Source(str(inside), _digest(path, path.stat().st_mtime_ns))
+        inside = {
+            name: file.relative_to(root) for name, file in own.items() if root in file.parents
+        }
+        ignored = _ignored_by_git(root, inside.values())
+        for name, path in inside.items():
+            is_generated = path in ignored or any(part.startswith(".") for part in path.parts)
+            with suppress(OSError, ValueError, SyntaxError):  # it may be deleted
+                if name == "__main__" or not is_generated:
+                    sources[name] = Source(own[name], str(path), _imported_digest(own[name]))
     return sources
+
+
+def _ignored_by_git(root: Path, paths: Iterable[Path]) -> set[Path]:
+    """Return none outside a repository, or if git is not installed."""
+    command = ["git", "-C", str(root), "check-ignore", "--no-index", "--stdin", "-z"]
+    with suppress(OSError):
+        if listed := b"\0".join(map(os.fsencode, paths)):
+            git = subprocess.run(command, input=listed, capture_output=True, check=False)  # noqa: S603
+            return {Path(os.fsdecode(path)) for path in git.stdout.split(b"\0")}
+    return set()
+
+
+def _imported_digest(file: Path) -> str:
+    status = file.stat()
+    written_at = min(status.st_mtime, status.st_ctime)  # a copy may bring another clock's time
+    hashed_at, digest = _hashed.get(file, (0.0, ""))
+    may_be_reloaded = bool(digest) and is_in_cell()  # a notebook can do that without compiling
+    if written_at != hashed_at and (may_be_reloaded or not _may_be_overwritten(file, written_at)):
+        digest = code_digest(file)
+        _hashed[file] = written_at, digest
+    return digest
+
+
+def _may_be_overwritten(file: Path, written_at: float) -> bool:
+    """Whether the file was written while the script ran, and no import has compiled it since."""
+    with suppress(OSError):
+        if Path(cache_from_source(str(file))).stat().st_mtime >= written_at:
+            return False
+    return IMPORTED_AT < written_at <= time.time()
 
 
 def is_from_library(definition: object) -> bool:
@@ -74,16 +116,3 @@ def _installed_folders() -> tuple[str | Path, ...]:
 
 def _is_root(folder: Path) -> bool:
     return any((folder / marker).exists() for marker in ROOT_MARKERS)
-
-
-@cache
-def _digest(path: Path, _modified_at: int) -> str:
-    with tokenize.open(path) as file:
-        tokens = list(tokenize.generate_tokens(file.readline))
-    layout = {tokenize.NEWLINE: ";", tokenize.INDENT: "{", tokenize.DEDENT: "}"}
-    code = [
-        layout.get(token.type, token.string)
-        for token in tokens
-        if token.type not in (tokenize.COMMENT, tokenize.NL)
-    ]
-    return hashlib.sha256(" ".join(code).encode()).hexdigest()[:8]

@@ -1,11 +1,13 @@
-"""A run that no node trains refuses code that has never trained in it."""
+"""A job with a length refuses code that its run does not know."""
 
-import os
+import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import gradientmail as gm
 
 TRAIN = """\
 import sys
@@ -13,9 +15,15 @@ import numpy as np
 import gradientmail as gm
 from task import target
 
+if "loads" in sys.argv:
+    print(flush=True)
+    sys.stdin.readline()
 weights = np.zeros(2, np.float32)
 algorithm = gm.DiLoCo.auto(total_samples=40, sync_every=1, fragments=1, overlap_steps=0)
 options = {"restart": "restart" in sys.argv, "poll_interval": 0.01, "lease_every": 0.2}
+options["changes"] = ["code"] * ("code" in sys.argv)
+if "endless" in sys.argv:
+    algorithm = gm.DiLoCo(sync_every=1, fragments=1)
 with gm.Session({"w": weights}, sys.argv[1], algorithm=algorithm, **options) as session:
     while not session.stopping:
         weights += 0.1 * (target() - weights)
@@ -42,42 +50,97 @@ class Project:
         (folder / "task.py").write_bytes(task.encode())
 
     def command(self, *words):
-        return [sys.executable, self.folder / "train.py", self.folder.parent / "run", *words]
+        return [sys.executable, "-B", self.folder / "train.py", self.folder.parent / "run", *words]
 
     def run(self, *words):
-        environment = os.environ | {"PYTHONDONTWRITEBYTECODE": "1"}
-        return subprocess.run(
-            self.command(*words), capture_output=True, text=True, check=False, env=environment
+        return subprocess.run(self.command(*words), capture_output=True, text=True, check=False)
+
+    def edit(self):
+        Path(self.folder, "task.py").write_text(TASK.replace("1", "2"))
+
+    def start(self, word):
+        """Return the process once it ``loads`` its data, or ``waits`` after a step."""
+        process = subprocess.Popen(
+            self.command(word), stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
+        process.stdout.readline()
+        return process
 
 
-@pytest.mark.parametrize("ending", ["breaks", "killed"])
-def test_an_edit_is_refused_by_its_files_name_until_it_is_called_a_restart(tmp_path, ending):
+@pytest.mark.parametrize("ending", ["breaks", "killed", "whole"])
+def test_an_edit_is_refused_until_one_start_states_it(tmp_path, ending):
     project = Project(tmp_path / "project")
     project.run(ending)
-    Path(project.folder, "task.py").write_text(TASK.replace("1", "2"))
-    refused = project.run()
+    assert "versions" not in str(gm.status(tmp_path / "run"))
+    project.edit()
+    refused = project.run("restart")
     assert refused.returncode == 1
-    assert "RunConfigMismatch" in refused.stderr
-    assert "task.py" in refused.stderr
-    assert "waiting" not in refused.stderr
+    assert "task.py has other code" in refused.stderr
+    assert 'changes=["code"]' in refused.stderr
+    assert "delete" in refused.stderr
+    assert project.run("restart", "code").returncode == 0
     assert project.run("restart").returncode == 0
-    assert project.run().returncode == 0  # this code has trained now
+    assert "several versions of task" in str(gm.status(tmp_path / "run"))
 
 
-def test_comments_line_endings_and_the_projects_place_are_no_edit(tmp_path):
+def test_comments_docstrings_line_endings_and_the_projects_place_are_no_edit(tmp_path):
     Project(tmp_path / "here").run()
-    saved_on_windows = "\ufeff# Déjà vu\r\n\r\ndef target():\r\n\treturn 1  # one"
+    saved_on_windows = "\ufeff# Déjà vu\r\n\r\ndef target():\r\n\t'One.'\r\n\treturn (1)  # one"
     assert Project(tmp_path / "there", saved_on_windows).run("whole").returncode == 0
 
 
-def test_other_code_beside_a_live_node_is_only_logged(tmp_path):
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(Project(tmp_path / "here").command("waits"), **pipes) as first:
-        first.stdout.readline()
-        other = Project(tmp_path / "there", TASK.replace("1", "2"))
-        with subprocess.Popen(other.command("waits"), stderr=subprocess.PIPE, **pipes) as second:
-            line = next(line for line in second.stderr if b"although" in line or b"Error" in line)
-            second.kill()
+def test_other_code_is_refused_beside_a_live_node(tmp_path):
+    with Project(tmp_path / "here").start("waits") as first:
+        refused = Project(tmp_path / "there", TASK.replace("1", "2")).run()
         first.kill()
-    assert b"the code of task" in line
+    assert "task.py has other code" in refused.stderr
+
+
+def test_a_run_without_a_length_takes_any_code(tmp_path):
+    project = Project(tmp_path / "project")
+    project.run("endless")
+    project.edit()
+    assert project.run("endless").returncode == 0
+    assert "several versions of task" in str(gm.status(tmp_path / "run"))
+
+
+def test_a_file_that_git_ignores_does_not_count(tmp_path):
+    project = Project(tmp_path / "project")
+    subprocess.run(["git", "init", "-q", project.folder], check=True)
+    Path(project.folder, ".gitignore").write_text("*.py\n")
+    project.run()
+    project.edit()
+    assert project.run().returncode == 0
+    Path(project.folder, "train.py").write_text(TRAIN.replace("0.1", "0.2"))
+    assert "train.py has other code" in project.run().stderr
+
+
+def test_an_edit_while_the_first_node_loads_is_not_taken_for_its_code(tmp_path):
+    project = Project(tmp_path / "project")
+    with project.start("loads") as first:
+        project.edit()
+    assert first.returncode == 0
+    assert "task.py was edited while an earlier node started" in project.run().stderr
+    assert project.run("code").returncode == 0
+
+
+def test_an_edit_while_a_later_node_loads_neither_refuses_it_nor_becomes_known(tmp_path):
+    project = Project(tmp_path / "project")
+    project.run()
+    with project.start("loads") as second:
+        project.edit()
+    assert second.returncode == 0
+    assert "task.py has other code" in project.run().stderr
+
+
+def test_a_run_of_0_12_0_still_knows_its_code(tmp_path):
+    project = Project(tmp_path / "project")
+    project.run()
+    [stored] = (tmp_path / "run").glob("starts/jobs/*/*.json")
+    revision = json.loads(stored.read_text())
+    revision["job"]["code"] = {"task": ["e5d38807"]}
+    stored.unlink()
+    stored.write_text(json.dumps(revision))
+    assert "other code" in Project(tmp_path / "other", TASK.replace("1", "2")).run().stderr
+    assert project.run().returncode == 0
+    assert "versions" not in str(gm.status(tmp_path / "run"))

@@ -198,11 +198,11 @@ def test_another_base_model_is_refused_before_the_first_upload():
     assert gm.align(Net(0), "run") == gm.align(Net(1), "run", buffers="local") >= 0
 
 
-def test_a_restart_gets_the_random_features_that_the_run_was_trained_with():
+def test_a_node_with_another_seed_gets_the_random_features_that_the_run_was_trained_with():
     Job().run(4)
-    with pytest.raises(gm.RunConfigMismatch, match=r"draws them at random, pass restart=True"):
-        Job(frozen_seed=1).run()
-    (job := Job(frozen_seed=1)).run(restart=True)
+    with pytest.raises(gm.RunConfigMismatch, match=r'at random, pass changes=\["seed"\]'):
+        Job(frozen_seed=1).run(restart=True)
+    (job := Job(frozen_seed=1)).run(changes=["seed"])
     assert job.checkpoint["model"]["features.1.weight"].equal(Net(0).features[1].weight)
 
 

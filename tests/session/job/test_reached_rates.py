@@ -55,6 +55,12 @@ def test_a_loaded_optimizer_shows_that_its_rate_comes_from_a_schedule(tmp_path):
     train(tmp_path, saved, 9, checkpoint=state, is_annealed=True)
 
 
+def test_a_reached_rate_is_refused_if_a_scheduler_would_decay_it_again(tmp_path):
+    train(tmp_path, 0.01, 2)
+    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.008 here"):
+        train(tmp_path, 0.008, 1, is_annealed=True)
+
+
 def test_only_lasting_rates_are_recorded_and_the_next_decay():
     rates = iter([8.0, 8.0, 7.0, 6.0, 4.0, 4.0, 4.0])
     recorded = []

@@ -40,7 +40,7 @@ def settings_of(job: Job) -> Settings:
     length = {"epochs": job.epochs} if job.epochs else {"steps": job.steps}
     numbers = {name: f"{value:.10g}" for name, value in (length | batching).items() if value}
     data = {"data": f"{zlib.crc32(canonical(job.data)):08x}"} if job.data else {}
-    return job.settings | numbers | data
+    return job.config | job.settings | numbers | data
 
 
 def differing(runs: Mapping[str, Settings]) -> dict[str, Settings]:
@@ -49,13 +49,17 @@ def differing(runs: Mapping[str, Settings]) -> dict[str, Settings]:
     columns = {name: [settings.get(name) for settings in runs.values()] for name in names}
     varied = {name: each for name, each in columns.items() if len(set(each) - {None}) > 1}
     shown: dict[str, list[str | None]] = {}
-    for name in sorted(varied, key=lambda name: (name.startswith(DERIVED), name)):
+    for name in sorted(varied, key=_by_importance):
         if not (name.startswith(DERIVED) and varied[name] in shown.values()):
             shown[name] = varied[name]
     return {
         url: {name: settings[name] for name in shown if name in settings}
         for url, settings in runs.items()
     }
+
+
+def _by_importance(name: str) -> tuple[bool, bool, str]:
+    return not name.startswith("config."), name.startswith(DERIVED), name
 
 
 def in_words(settings: Settings) -> str:

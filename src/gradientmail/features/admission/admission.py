@@ -6,7 +6,7 @@ compared in the same way, before its first step.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -16,12 +16,20 @@ from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events.reporting import inform
 from gradientmail.features.admission.comparison import RATES, Difference, differences, distinct
+from gradientmail.features.admission.config import described as described_config
 from gradientmail.features.admission.frozen import describe_frozen, other_base
-from gradientmail.features.admission.jobs import Job, JobLog, Revision, Settings, early_stop
-from gradientmail.features.admission.liveness import Liveness
+from gradientmail.features.admission.jobs import (
+    UNKNOWN_CODE,
+    Job,
+    JobLog,
+    Revision,
+    Settings,
+    early_stop,
+)
 from gradientmail.features.admission.reached_rates import mark_of
 from gradientmail.features.admission.refusals import MOST_SHOWN, Refusals
 from gradientmail.features.admission.upgrade import jobs as upgrade
+from gradientmail.features.admission.upgrade.code import with_todays_hashes
 from gradientmail.features.job.keys import END
 from gradientmail.features.model_state.keys import CONSTANTS, MODEL_FILES
 from gradientmail.features.options.diloco import DiLoCo
@@ -54,15 +62,18 @@ class Statement:
     """The values that the optimizers hold. A checkpoint may have replaced the script's."""
     rates: Callable[[], Sequence[float]] | None = None
     """Returns the current learning rates, if the script may build its optimizer from saved ones."""
+    replays_schedule: bool = False
+    """Whether a scheduler begins at its start, so that it would decay a saved rate again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Intent:
-    """The arguments ``restart`` and ``changes`` of ``Session``."""
+    """The arguments ``restart``, ``changes`` and ``config`` of ``Session``."""
 
     is_restart: bool = False
     changes: tuple[str, ...] = ()
     has_seen_unfinished: bool = False
+    config: Settings = field(default_factory=dict)
 
     @classmethod
     def checked(cls, restart: object, changes: object, config: object = None) -> "Intent":
@@ -72,7 +83,9 @@ class Intent:
         names = tuple(changes) if isinstance(changes, (list, tuple, set)) else (changes,)
         if not all(isinstance(name, str) for name in names):
             raise TypeError(f'changes must be names of settings, such as ["lr"], not {changes!r}')
-        return cls(restart is True, tuple(map(str, names)), restart == LATE)
+        return cls(
+            restart is True, tuple(map(str, names)), restart == LATE, described_config(config)
+        )
 
 
 class Admission:
@@ -118,9 +131,10 @@ class Admission:
         if has_length not in self._own:
             job = self.job_of(self._statement, algorithm)
             code: dict[str, tuple[str, ...]] = {
-                module: (source.digest,) for module, source in self._sources.items()
+                module: (source.digest or UNKNOWN_CODE,) for module, source in self._sources.items()
             }
-            self._own[has_length] = replace(job, frozen=self._frozen, code=code)
+            config = self._intent.config
+            self._own[has_length] = replace(job, config=config, frozen=self._frozen, code=code)
         return Revision(job=self._own[has_length], learner=self._learner)
 
     async def admit(
@@ -137,10 +151,10 @@ class Admission:
         self._is_finished = total is not None and (
             poller.ending.is_due or await exchange.mailbox.get(END) is not None
         )
-        self._refusals = Refusals(self._address, total, self._is_finished)
         self._is_back = (exchange.run_id, self._learner) in _joined
         is_late = (is_new or self._intent.has_seen_unfinished) and not self._is_back
         may_load = is_late or self._intent.is_restart
+        self._refusals = Refusals(self._address, total, self._is_finished, may_load)
         await self._compare(self._own[total is not None], statement, may_load=may_load)
         _joined.add((exchange.run_id, self._learner))
 
@@ -167,29 +181,35 @@ class Admission:
             stored = await self._log.newest()
             known = [stored] if stored else await upgrade.descriptions(mailbox, self._run.manifest)
             described = min(known, key=lambda each: len(differences(own, each.job)))
-            stated, others = await self._judge(own, described.job, statement)
-            early_stops = () if stated else described.early_stops
+            run = with_todays_hashes(described.job, self._sources)
+            stated, others = await self._judge(own, run, statement)
+            is_changed = any(each.part != "code" for each in stated)
+            early_stops = () if is_changed else described.early_stops
             last_round = self._poller.next_round - 1
             stop = early_stop(last_round, statement.early_stopping, statement.data_name)
             self.has_stopped_early |= stop in early_stops and not self._is_finished
             if (self._is_finished or self.has_stopped_early) and not may_load:
                 raise self._refusals.too_late()
-            others += await self._edits(own, described.job, is_stated=bool(stated))
-            self.job = _revised(described.job, own, stated, is_first=stored is None)
+            self.job = _revised(run, own, stated, is_first=stored is None)
             variations = {
                 each.name: f"is {each.own} on {self._learner}, and {each.theirs} in the run"
                 for each in others
             }
             self.job = replace(self.job, variations=variations | self.job.variations)
             changes = list(dict.fromkeys(each.as_change() for each in distinct(stated)))
-            if self._is_finished or (stored and self.job == stored.job):
+            revised = self.job
+            if self._is_finished:  # it only learns of code that may have its model
+                changes = [each.as_change() for each in stated if each.part == "code"]
+                revised = replace(run, code=self.job.code) if changes else described.job
+            if revised == described.job and (stored or self._is_finished):
                 break
-            if stated:  # the node stores them again, and leaves no stale ones if it dies before
+            if stated and not self._is_finished:
+                # The node stores them again, and leaves no stale ones if it dies before.
                 has_other_base = any(each.part == "frozen" for each in stated)
                 constants = [CONSTANTS] if has_other_base else []
                 await self._exchange.delete([MODEL_FILES, *constants])
             revision = Revision(
-                job=self.job,
+                job=revised,
                 learner=self._learner,
                 round=self._poller.next_round,
                 at=time.time(),
@@ -199,7 +219,7 @@ class Admission:
             if await self._log.append(revision):
                 self.has_described |= stored is None
                 break
-        if changes and not self._is_finished:
+        if changes:
             inform(f"this node has changed the run's job: {', '.join(changes)}")
         if others:
             shown = "; ".join(map(str, distinct(others)[:MOST_SHOWN]))
@@ -216,9 +236,10 @@ class Admission:
             self._exchange,
             self._run.manifest,
             self._poller.commit_log,
-            is_restart=self._intent.is_restart and "frozen" not in self._intent.changes,
+            has_other_seed="seed" in self._intent.changes and "frozen" not in self._intent.changes,
         )
         found += [Difference("frozen", f"frozen.{name}", "", "") for name in frozen]
+        found += self._edits(own, run)
         if self._is_finished and self._is_back:
             found = [
                 each._replace(part="settings") if each.name in SEEDS else each for each in found
@@ -226,9 +247,11 @@ class Admission:
         named = [each for each in found if each.is_among(self._intent.changes)]
         stated = [each for each in found if each in named or any(map(each.repeats, named))]
         if self._is_finished:  # it is too late to change how the model is trained
-            stated = [each for each in stated if each.part == "frozen"]
+            stated = [each for each in stated if each.part in ("frozen", "code")]
         rest = [each for each in found if each not in stated]
-        others = [each for each in rest if each.part == "other" or await self._reached(each, run)]
+        may_be_reached = () if statement.replays_schedule else rest
+        reached = [each for each in may_be_reached if await self._reached(each, run)]
+        others = [each for each in rest if each.part == "other" or each in reached]
         if refused := [each for each in rest if each not in others]:
             raise self._refusals.other_job(refused, statement.hint)
         if self._is_finished and (names := {statement.data_name, *own.data} - {""}):
@@ -240,25 +263,22 @@ class Admission:
     async def _reached(self, difference: Difference, run: Job) -> bool:
         """Whether the node's value is a learning rate that the run has itself reached."""
         with suppress(ValueError):
-            if difference.short_name in RATES:
+            if difference.part == "settings" and difference.short_name in RATES:
                 return await self._log.has_mark(mark_of(run, float(difference.own)))
         return False
 
-    async def _edits(self, own: Job, run: Job, *, is_stated: bool) -> list[Difference]:
-        """Return the source files that are new to the run. Raise unless something explains them."""
-        edited = [
-            name for name, (code,) in own.code.items() if code not in run.code.get(name, [code])
-        ]
-        is_meant = self._intent.is_restart or is_stated or "data" in self._intent.changes
-        if edited and not is_meant:
-            liveness = Liveness(self._exchange)
-            await liveness.ignore_dead(self._learner)
-            if self._is_finished or not await liveness.watch():
-                raise self._refusals.edited([self._sources[name].path for name in edited])
-        return [
-            Difference("other", f"the code of {name}", own.code[name][0], run.code[name][-1])
-            for name in edited
-        ]
+    def _edits(self, own: Job, run: Job) -> Iterator[Difference]:
+        """Yield the modules whose code the run does not know. Only a length makes a run one job."""
+        has_length = self._run.algorithm.total_samples is not None
+        for module, (digest,) in own.code.items():
+            known = run.code.get(module, (digest,))
+            if digest in known:
+                continue
+            name = self._sources[module].name
+            if has_length and (digest != UNKNOWN_CODE or "code" in self._intent.changes):
+                yield Difference("code", name, digest, known[-1])
+            else:
+                yield Difference("other", f"the code of {name}", digest, known[-1])
 
     async def _refuse_undone_changes(self, own: Job, in_use: Settings) -> None:
         """Raise if the node states a change, but would train with a value that the job had."""
@@ -281,18 +301,19 @@ def _revised(run: Job, own: Job, stated: list[Difference], *, is_first: bool) ->
     Settings are taken whole, since they suit one batching.
     """
     parts = {each.part for each in stated}
-    is_changed = bool(parts - {"frozen"})
+    is_changed = bool(parts - {"frozen", "code", "config"})
     base = own if own.settings and (is_first or is_changed or not run.settings) else run
     if base is own and not (own.epochs or own.steps):  # a node that leaves the length to the run
         base = replace(own, epochs=run.epochs, steps=run.steps * (own.batching == run.batching))
-    code = {
-        module: tuple(dict.fromkeys((*run.code.get(module, ()), *versions)))
-        for module, versions in own.code.items()
-    }
+    code = own.code | run.code
+    for module, (digest,) in own.code.items():
+        if digest not in code[module] and (digest != UNKNOWN_CODE or "code" in parts):
+            code[module] = (*code[module], digest)
     return replace(
         base,
         data=run.data | own.data if "data" in parts else own.data | run.data,
         frozen=own.frozen if "frozen" in parts else run.frozen or own.frozen,
-        code=run.code | code,
+        config=own.config if "config" in parts else run.config or own.config,
+        code=code,
         variations=run.variations,
     )

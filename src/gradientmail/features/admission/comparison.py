@@ -10,10 +10,13 @@ from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
 
 from gradientmail.features.admission.data_differences import data_differences
-from gradientmail.features.admission.jobs import OTHER, Job
+from gradientmail.features.admission.jobs import NONE, OTHER, UNKNOWN_CODE, Job, Settings
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
+WHOLE_PARTS = ("data", "frozen", "code")
+"""A script states a change in one of these parts by the part's name."""
+MISSING = "missing"
 RATES = ("lr", "initial_lr", "learning_rate", "peak_lr")
 SCALED_TOPICS = ("optimizer", "scheduler", "schedule", "hparams")
 SCALED_NAMES = (*RATES, "weight_decay", "adam_beta1", "adam_beta2", "ref_model_sync_steps")
@@ -28,7 +31,7 @@ ADAM_KERNELS = (
 class Difference(NamedTuple):
     """One way in which a node's job differs from the run's, with both values."""
 
-    part: Literal["length", "settings", "data", "frozen", "other"]
+    part: Literal["length", "config", "settings", "data", "frozen", "code", "other"]
     """A difference in the part ``other`` refuses no node."""
     name: str
     own: str
@@ -37,18 +40,24 @@ class Difference(NamedTuple):
     def __str__(self) -> str:
         if self.part == "frozen":
             return f"{self.name} is unrelated to the run's"
+        if self.part == "code" and self.theirs == UNKNOWN_CODE:
+            return f"{self.name} was edited while an earlier node started with its old code"
+        if self.part == "code":
+            return f"{self.name} has other code than the run knows"
         return f"{self.name} is {self.own} here, and {self.theirs} in the run"
 
     def as_change(self) -> str:
         """Describe it as a change that the node has made."""
         if self.part == "frozen":
             return "the frozen weights"
+        if self.part == "code":
+            return f"the code of {self.name}"
         return f"{self.name} from {self.theirs} to {self.own}"
 
     @property
     def short_name(self) -> str:
         """The name by which a script can state it, such as ``lr`` for ``optimizer.0.lr``."""
-        if self.part in ("data", "frozen"):
+        if self.part in WHOLE_PARTS:
             return self.part
         words = [word for word in self.name.split(".") if not word.isdigit() and word != "keys"]
         return words[-1] if words else self.name
@@ -68,15 +77,23 @@ class Difference(NamedTuple):
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether one of ``names`` is this difference's name, or a part of it between dots."""
-        if self.part == "settings":
+        if self.part in ("settings", "config"):
             return any(f".{name}." in f".{self.name}." for name in names)
-        return self.part in ("data", "frozen") and self.part in names
+        return self.part in WHOLE_PARTS and self.part in names
 
 
 def differences(own: Job, run: Job) -> list[Difference]:
-    """Return the differences in the length, the settings and the data that both have."""
+    """Return the differences in the length, configuration, settings and data that both have."""
     data = (Difference("data", *each) for each in data_differences(own, run))
-    return [*_length(own, run), *_settings(own, run), *data]
+    return [*_length(own, run), *_config(own, run), *_settings(own, run), *data]
+
+
+def _config(own: Job, run: Job) -> Iterator[Difference]:
+    for name in own.config | run.config if own.config and run.config else ():
+        ours = own.config.get(name, MISSING)
+        theirs = run.config.get(name, MISSING)
+        if ours != theirs:
+            yield Difference("config", name, ours, theirs)
 
 
 def _length(own: Job, run: Job) -> Iterator[Difference]:
@@ -91,11 +108,7 @@ def _length(own: Job, run: Job) -> Iterator[Difference]:
 
 def _settings(own: Job, run: Job) -> Iterator[Difference]:
     left_to_library = set(own.defaults) & set(run.defaults)
-    found = [
-        Difference("settings", name, value, run.settings[name])
-        for name, value in own.settings.items()
-        if run.settings.get(name, value) != value and name not in left_to_library
-    ]
+    found = [each for each in _unequal(own, run) if each.name not in left_to_library]
     explained = [each for each in found if _is_explained(each, own, run)]
     for difference in found:
         if difference.name.startswith(OTHER):
@@ -104,6 +117,27 @@ def _settings(own: Job, run: Job) -> Iterator[Difference]:
             yield difference._replace(part="other")
         else:
             yield difference
+
+
+def _unequal(own: Job, run: Job) -> Iterator[Difference]:
+    """A setting that only one of the jobs has under ``OTHER`` is there in the result too."""
+    for name, value in own.settings.items():
+        bare = name.removeprefix(OTHER)
+        theirs = run.settings.get(bare, run.settings.get(OTHER + bare, value))
+        if theirs != value:
+            yield Difference(
+                "settings", name if name in run.settings else OTHER + bare, value, theirs
+            )
+    for name in _none_for_several(own.settings, run.settings):
+        yield Difference("settings", name, NONE, "given")
+    for name in _none_for_several(run.settings, own.settings):
+        yield Difference("settings", name, "given", NONE)
+
+
+def _none_for_several(one: Settings, other: Settings) -> list[str]:
+    """Return the settings that are None in ``one``, and a list or a mapping in ``other``."""
+    nested = {name.rpartition(".")[0] for name in other}
+    return [name for name, value in one.items() if value == NONE and name in nested]
 
 
 def _is_explained(difference: Difference, own: Job, run: Job) -> bool:

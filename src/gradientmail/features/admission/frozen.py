@@ -7,7 +7,7 @@
 | the run holds it: see ``session/constants.py``          | loads the run's |
 | the run does not hold it                                | is refused      |
 
-Weights that look newly initialized are no base model to a node that says it is a restart.
+Weights that look newly initialized are no base model to a node that states a change of ``seed``.
 """
 
 import base64
@@ -120,19 +120,19 @@ async def other_base(
     manifest: Manifest,
     commit_log: CommitLog,
     *,
-    is_restart: bool,
+    has_other_seed: bool,
 ) -> list[str]:
     """Return the frozen parameters that show another base model; none if the node may join.
 
     It reads the mailbox only if the descriptions alone would refuse the node.
     """
-    if not refused(own.frozen, run.frozen, is_restart=is_restart):
+    if not refused(own.frozen, run.frozen, has_other_seed=has_other_seed):
         return []
     payloads = PayloadCache(exchange.mailbox, offload=inline, take=HOST.take)
     state = await download_state(manifest, commit_log, payloads)
     held = await read_constants(exchange.mailbox)
     changed = state.digests if state else ()
-    return refused(own.frozen, run.frozen, changed, held or (), is_restart=is_restart)
+    return refused(own.frozen, run.frozen, changed, held or (), has_other_seed=has_other_seed)
 
 
 def refused(
@@ -141,7 +141,7 @@ def refused(
     changed: Container[str] = (),
     held: Container[str] = (),
     *,
-    is_restart: bool = False,
+    has_other_seed: bool = False,
 ) -> list[str]:
     """Apply the module's table, given the tensors that training has ``changed`` and those ``held``.
 
@@ -155,7 +155,7 @@ def refused(
     differing = [name for name, verdict in verdicts.items() if verdict]
     is_most = sum(counts[name] for name in differing) > compared / 2
     drawn = sum(counts[name] for name in differing if "random" in rows[name].roles)
-    is_redrawn = is_restart and drawn > compared / 2
+    is_redrawn = has_other_seed and drawn > compared / 2
     if is_most and "base" in rows[differing[0]].roles and not is_redrawn:
         return differing
 

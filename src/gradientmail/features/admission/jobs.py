@@ -35,6 +35,10 @@ type Settings = dict[str, str]
 OTHER = "other."
 """The prefix of the settings that may differ between nodes. A difference is only logged."""
 
+NONE = "None"
+UNKNOWN_CODE = "overwritten"
+"""Stands for the hash of a file that was edited after a node had imported it."""
+
 _Texts = Annotated[tuple[str, ...], sequence(any_text)]
 
 
@@ -49,6 +53,8 @@ class Job:
     batching: Annotated[tuple[int, ...], sequence(integer(1), 3)] = ()
     """The batch size, the accumulation steps and the ranks that ``steps`` and ``settings`` suit."""
     settings: Annotated[Settings, mapping(any_text)] = field(default_factory=dict)
+    config: Annotated[Settings, mapping(any_text)] = field(default_factory=dict)
+    """The values of the argument ``config``, as JSON."""
     defaults: _Texts = ()
     """The settings that the script leaves to a library, whose versions may choose differently."""
     data: Annotated[dict[str, DataDescription], mapping(annotated(DataDescription))] = field(
@@ -62,9 +68,14 @@ class Job:
     code: Annotated[dict[str, tuple[str, ...]], mapping(sequence(any_text))] = field(
         default_factory=dict
     )
-    """For each module of the script's project, the hashes of the versions that have joined."""
+    """For each module of the script's project, the hashes of the versions that the run knows."""
     variations: Annotated[Settings, mapping(any_text)] = field(default_factory=dict)
     """For each thing in which a node has differed without being refused, how the first one did."""
+
+    @property
+    def edited(self) -> list[str]:
+        """The modules of which the run knows several versions."""
+        return [module for module, versions in self.code.items() if len(versions) > 1]
 
     def lines(self) -> Iterator[str]:
         """Describe the job to its user, without the settings that it leaves to a library."""
@@ -77,6 +88,8 @@ class Job:
             yield f"data{name}: {data.length} {data.order}"
         if self.frozen:
             yield f"frozen tensors: {len(self.frozen)}"
+        for name, value in sorted(self.config.items()):
+            yield f"{name}: {value}"
         for name, value in sorted(self.settings.items()):
             if not (name in self.defaults or name.endswith(".keys") or name.startswith(OTHER)):
                 yield f"{name}: {value}"

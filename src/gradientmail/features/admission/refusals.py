@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events.advice import NEW_RUN, NUMBER, advised
-from gradientmail.events.base import shown_names
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.events.texts import one_line
 from gradientmail.features.admission.comparison import Difference, distinct
@@ -12,7 +11,6 @@ from gradientmail.features.sharding.refusals import DATA_ADVICE
 
 MOST_SHOWN = 8
 """An error lists at most this many differences."""
-REDRAWN = "If the script draws them at random, pass restart=True to load those that the run holds."
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +20,8 @@ class Refusals:
     address: str
     total_samples: int | None
     is_finished: bool
+    may_load: bool
+    """Whether the node may have the model of a finished run."""
 
     def other_job(self, found: list[Difference], hint: str) -> RunConfigMismatch:
         """The node has these differences. ``hint`` says how a script can state its batching."""
@@ -36,24 +36,27 @@ class Refusals:
             lines.append(hint)
         if "frozen" in parts:
             lines.append("Load the same frozen weights on all nodes, or create them with one seed.")
-            lines.append(as_user_writes(REDRAWN))
-        if "length" not in parts and (parts == {"frozen"} or not self.is_finished):
-            argument = changes_as_user_writes(dict.fromkeys(each.short_name for each in found))
-            lines.append(f"To continue the run with this node's values, pass {argument}.")
-        elif not self.is_finished:
+        if "config" in parts:
+            lines.append("Keep what differs between machines out of config=.")
+        argument = changes_as_user_writes(dict.fromkeys(each.short_name for each in found))
+        if not self.is_finished and "length" in parts:
             lines.append("To continue the run, use its values: its length is fixed.")
-        lines.append("For a new job, use a new address.")
-        if self.is_finished or "length" in parts:
+        elif not self.is_finished:
+            lines.append(f"To continue the run as this node has it, pass {argument}.")
+        elif parts <= {"frozen", "code"}:
+            restart = "" if self.may_load else as_user_writes(" and restart=True")
+            lines.append(
+                f"To load the finished run's model all the same, pass {argument}{restart}."
+            )
+        if "frozen" in parts:
+            seed = changes_as_user_writes(["seed"])
+            lines.append(
+                f"If the script draws those weights at random, pass {seed} to load the run's."
+            )
+        lines.append(self._start_over())
+        if "length" in parts or (self.is_finished and parts != {"code"}):
             lines.append(self._fork_advice())
         return self._error("belongs to another job:", *lines)
-
-    def edited(self, files: list[str]) -> RunConfigMismatch:
-        """No node has trained in the run with the code in these files."""
-        return self._error(
-            f"was trained with other code: {shown_names(files)} has been edited since.",
-            "If the edit changes the training, use a new address, so that it starts over.",
-            as_user_writes("If this is the same job, pass restart=True to continue the run."),
-        )
 
     def too_late(self) -> RunConfigMismatch:
         """The run is finished or has stopped early, and the node has not seen it unfinished."""
@@ -62,7 +65,7 @@ class Refusals:
         restart = as_user_writes("restart=True")
         return self._error(
             f"{state}, so this script would train nothing, and get the old model.",
-            "For a new or edited job, use a new address.",
+            self._start_over(),
             f"To get the run's model: {advised('export', self.address, 'model.safetensors')}",
             self._fork_advice() if self.is_finished else go_on,
             f"If this is a late or restarted node of the same job, pass {restart}. It then loads "
@@ -80,6 +83,9 @@ class Refusals:
     def _error(self, headline: str, *lines: str) -> RunConfigMismatch:
         where = f"the run at {self.address or 'this address'}"
         return RunConfigMismatch("\n".join([f"{where} {headline}", *lines]))
+
+    def _start_over(self) -> str:
+        return f"To start over, use a new address, or: {advised('delete', self.address)}"
 
     def _fork_advice(self) -> str:
         command = advised("fork", self.address, NEW_RUN, new_job=True)

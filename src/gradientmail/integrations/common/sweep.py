@@ -99,6 +99,24 @@ class _History:
             numbers.discard(number)
         return True
 
+    async def has_other_hparams(self, top: Exchange, number: int, job: Job) -> bool:
+        """Whether hyperparameters that refuse no node still show that this is another trial.
+
+        Any does so at a finished trial, and otherwise one in which the trials differ. One in which
+        the nodes of a trial have differed concerns the machine.
+        """
+        jobs = [each.job for each in self.stored.values()]
+        names = {
+            each.name
+            for each in differences(job, self.stored[number].job)
+            if each.part == "other" and each.name.startswith("hparams.")
+        }
+        names = names.difference(*(each.variations for each in jobs))
+        swept = {each.name for other in jobs for each in differences(other, jobs[0])}
+        if not names or names & swept:
+            return bool(names)
+        return not await is_unfinished(_trial_in(top, number))
+
     async def is_unfinished(self, top: Exchange) -> bool:
         """Whether the sweep has no trial yet, or its last one is unfinished."""
         self.last = max(self.last, *self.taken, 0)
@@ -135,7 +153,10 @@ class Sweep:
 
         Of the trials that would admit the job, it is the first that differs least.
         """
-        intent = Intent.checked(options.get("restart", False), options.get("changes", ()))
+        intent = Intent.checked(
+            options.get("restart", False), options.get("changes", ()), options.get("config")
+        )
+        job = replace(job, config=intent.config)
         history = self._history
 
         async def choose(top: Exchange) -> int:
@@ -143,14 +164,16 @@ class Sweep:
             async for number, trial in history.free_trials(top):
                 if trial is None:
                     return min(distances, key=distances.__getitem__, default=number)
-                if number in history.refusing and not intent.is_restart:
+                if number in history.refusing and not (intent.is_restart or intent.changes):
                     continue
-                if not trial.job.settings:  # only its place in the order identifies it
+                if not (
+                    trial.job.settings or trial.job.config
+                ):  # only its place in the order identifies it
                     return next(iter(distances), number)
                 distance = _distance(job, trial.job, intent.changes)
                 if distance == 0:
                     return number
-                if distance is not None:
+                if distance is not None and not await history.has_other_hparams(top, number, job):
                     distances[number] = distance
             raise AssertionError("the last free trial has no run")
 

@@ -56,9 +56,9 @@ def callback_settings(trainer: Any) -> Settings:
 def job_at_setup(trainer: Any, module: Any) -> Job:
     """Describe what is known of the job before the trainer has its optimizers and its data."""
     # No list can name the arguments of every module, so all count as the script's own.
-    declared = dict.fromkeys(declared_by(type(module)), False)
+    declared = dict.fromkeys([*declared_by(type(module)), *module.hparams_initial], False)
     settings = settings_of("hparams", module.hparams, declared)
-    clipping = {name: getattr(trainer, name) or "None" for name in CLIPPING}
+    clipping = {name: getattr(trainer, name) or None for name in CLIPPING}
     settings |= settings_of("trainer", clipping, dict.fromkeys(CLIPPING, True))
     has_steps = trainer.max_steps > 0
     return Job(epochs=0 if has_steps else max(trainer.max_epochs or 0, 0), settings=settings)

@@ -51,8 +51,7 @@ def job_of(trainer: Any) -> Job:
         if field.name not in LENGTH:
             value = vars(args).get(field.name)
             topic = "schedule" if field.name in SCHEDULE else "trainer"
-            values = {field.name: "None" if value is None else value}
-            found = settings_of(topic, values, declared, may_differ)
+            found = settings_of(topic, {field.name: value}, declared, may_differ)
             settings |= found
             defaults += found if found and value == field.default else ()
     epochs = 0 if args.max_steps > 0 else float(args.num_train_epochs)

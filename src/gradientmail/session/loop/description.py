@@ -53,4 +53,5 @@ def statement_of(
         hint=hint,
         in_use=settings_in_use(optimizers),
         rates=partial(first_rates, list(optimizers)),
+        replays_schedule=0 in script.schedulers.positions(),
     )

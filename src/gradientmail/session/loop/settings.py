@@ -42,8 +42,10 @@ def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
         found |= _of_optimizer(name, optimizer, defaults)
         for index, group in enumerate(optimizer.param_groups):
             values = dict(group) if is_fresh else {}
-            values["lr"] = group.get("initial_lr", values.get("lr"))
-            values["weight_decay"] = group.get("weight_decay")
+            if "initial_lr" in group:
+                values["lr"] = group["initial_lr"]
+            if "weight_decay" in group:
+                values["weight_decay"] = group["weight_decay"]
             found |= _of_optimizer(f"{name}.group.{index}", optimizer, values)
     return found
 
@@ -88,7 +90,7 @@ def schedule_settings(schedulers: list[Any], topic: str = "scheduler") -> Settin
     for number, scheduler in enumerate(schedulers):
         declared = declared_by(type(scheduler))
         kept = getattr(scheduler, "__dict__", {})
-        values = {name: kept.get(name, kept.get(f"_{name}")) for name in declared}
+        values = {name: kept[key] for name in declared for key in (f"_{name}", name) if key in kept}
         if isinstance(scheduler, lr_scheduler.MultiStepLR):
             values["milestones"] = sorted(scheduler.milestones)
         for function in kept.get("lr_lambdas", ()):
