@@ -5,8 +5,10 @@ from collections.abc import Iterator
 
 from gradientmail.features.admission.jobs import Job
 from gradientmail.features.sharding.catalog import DataDescription
-from gradientmail.features.sharding.catalog_match import differing_field
 from gradientmail.features.sharding.contents import digest
+from gradientmail.features.sharding.fixed_fields import replaced_field, rescaled_fields
+from gradientmail.features.sharding.probe import probed_length
+from gradientmail.features.sharding.sketches import unrelated_field
 
 
 def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
@@ -21,9 +23,21 @@ def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
         if ours.length != theirs.length and not _is_cut_to_batches(ours, theirs, own, run):
             name = f"the data {ours.name!r}" if ours.name else "the data"
             yield name, f"{ours.length} {ours.order}", f"{theirs.length} {theirs.order}"
-        elif field := differing_field(ours, theirs):
-            what = f"the sketch of the examples' field {field!a}"
-            yield what, _shown(ours, field), _shown(theirs, field)
+        elif probed_length(ours.length) == probed_length(theirs.length):
+            yield from _other_examples(ours, theirs)
+
+
+def _other_examples(
+    ours: DataDescription, theirs: DataDescription
+) -> Iterator[tuple[str, str, str]]:
+    both = ours.sketches, theirs.sketches
+    if sketch := unrelated_field(*both) or replaced_field(*both):
+        what = f"the sketch of the examples' field {sketch.field!a}"
+        yield what, _shown(ours, sketch.field), _shown(theirs, sketch.field)
+        return
+    for field, own, other in rescaled_fields(*both):
+        what = f"the spread of the examples' field {field!a}"
+        yield what, f"about {2.0**own:g}", f"about {2.0**other:g}"
 
 
 def _shown(data: DataDescription, field: str) -> str:

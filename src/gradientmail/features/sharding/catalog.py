@@ -40,6 +40,10 @@ class Sketch:
     """What is compared. ``features/sharding/sketches.py`` lists the kinds."""
     bits: _Text
     """The digits 0 and 1."""
+    is_fixed: Annotated[bool, boolean] = False
+    """In a job's description: whether the field holds inputs or targets that no seed changes."""
+    scale: Annotated[int | None, integer(-1100, 1000)] = None
+    """In a job's description: the power of two that is nearest to the spread of its numbers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,15 +46,9 @@ def is_trimmed(ours: DataDescription, theirs: DataDescription) -> bool:
     """
     is_plain = ours.order == theirs.order and ours.order in ("sequential", "shuffled")
     is_close = 0 < abs(ours.length - theirs.length) < TRIMMED * theirs.length
-    return is_plain and is_close and not differing_field(ours, theirs)
-
-
-def differing_field(ours: DataDescription, theirs: DataDescription) -> str:
-    """Return a field that shows that the examples differ; empty if none does, or can."""
-    if probed_length(ours.length) != probed_length(theirs.length):
-        return ""
-    sketch = unrelated_field(ours.sketches, theirs.sketches)
-    return sketch.field if sketch else ""
+    has_same_probes = probed_length(ours.length) == probed_length(theirs.length)
+    is_other = has_same_probes and unrelated_field(ours.sketches, theirs.sketches)
+    return is_plain and is_close and not is_other
 
 
 def _has_same_sequence(ours: DataDescription, theirs: DataDescription) -> bool:

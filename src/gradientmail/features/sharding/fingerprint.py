@@ -6,8 +6,9 @@ from typing import Any
 
 from gradientmail.features.sharding import samplers
 from gradientmail.features.sharding.catalog import DataDescription
+from gradientmail.features.sharding.fixed_fields import job_sketches
 from gradientmail.features.sharding.parts import length_of, parts_of
-from gradientmail.features.sharding.probe import probe, probe_loader, spread, stable_sketches
+from gradientmail.features.sharding.probe import probe, probe_loader, spread
 
 
 def fingerprints_of(
@@ -33,7 +34,7 @@ def size_of(loader: object) -> int:
 
 def of_examples(dataset: Any, order: str = "examples") -> DataDescription:
     """Fingerprint a sequence of examples or, with that ``order``, of ``batches``."""
-    sketches = probe(dataset, spread(range(len(dataset))), stable_sketches)
+    sketches = probe(dataset, spread(range(len(dataset))), job_sketches)
     return DataDescription(order, len(dataset), sketches or ())
 
 
@@ -59,5 +60,5 @@ def _fingerprint(loader: Any, *, is_named: bool) -> DataDescription | None:
         keys = [[key] for key in keys]  # the data set is indexed by lists
     elif inner.batch_sampler is None:
         order = "batches"
-    sketches = () if is_named else probe_loader(inner, keys, stable_sketches)
+    sketches = () if is_named else probe_loader(inner, keys, job_sketches)
     return DataDescription(order, len(examples), sketches or (), batch_size=batch_size)

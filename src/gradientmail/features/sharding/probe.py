@@ -1,12 +1,12 @@
 """Fingerprints a map-style data set from a sample, without raising or changing random state."""
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
 from gradientmail.features.sharding.catalog import Sketch
-from gradientmail.features.sharding.example_values import read_example
+from gradientmail.features.sharding.example_values import Example, read_example
 from gradientmail.features.sharding.generators import RandomScope, generators_of, global_generators
 from gradientmail.features.sharding.parts import parts_of
 from gradientmail.features.sharding.sketches import sketches_of
@@ -41,14 +41,25 @@ def stable_sketches(read: Read, keys: Sequence[object]) -> tuple[Sketch, ...]:
     Every example gets the same seed, so a field of pure noise is constant and carries no weight. A
     field that varies even with that seed is ignored.
     """
-    examples = [read_example(read(key, True)) for key in keys]
-    unstable = {
-        name
-        for key, example in zip(keys[:REREAD], examples, strict=False)
-        for name, values in read_example(read(key, True)).items()
-        if repr(values) != repr(example.get(name))  # a NaN differs from itself
-    }
+    return stable_among([read_example(read(key, True)) for key in keys], read, keys)
+
+
+def stable_among(
+    examples: Sequence[Example], read: Read, keys: Sequence[object]
+) -> tuple[Sketch, ...]:
+    """Like ``stable_sketches``, for ``examples`` that were already read."""
+    unstable = varying_fields(examples, (read(key, True) for key in keys[:REREAD]))
     return tuple(sketch for sketch in sketches_of(examples) if sketch.field not in unstable)
+
+
+def varying_fields(examples: Sequence[Example], again: Iterable[object]) -> set[str]:
+    """Return the fields that differ when the first of the ``examples`` are read ``again``."""
+    return {
+        name
+        for second, first in zip(again, examples, strict=False)
+        for name, values in read_example(second).items()
+        if repr(values) != repr(first.get(name))  # a NaN differs from itself
+    }
 
 
 def probe_loader[T](loader: Any, keys: Sequence[object], summary: Summary[T]) -> T | None:

@@ -62,7 +62,7 @@ ROUNDING = 1e-4
 MOST_CLASSES = 2**17
 """Distinct integers beyond this are identifiers."""
 
-_CONTENTS = ("values", "sorted", "ngrams")
+CONTENTS = ("values", "sorted", "ngrams")
 _LABELS = ("class", "number")
 _WORD = re.compile(r"[\w-]{1,64}", re.ASCII)
 
@@ -101,7 +101,7 @@ def unrelated_field(
     }
     if ours and theirs and not is_related:  # the examples have different fields
         return ours[0]
-    contents = [one for one in is_related if one.kind in _CONTENTS]
+    contents = [one for one in is_related if one.kind in CONTENTS]
     labels = [one for one in is_related if one.kind in _LABELS]
     has_many_labels = any(len(one.bits) == BITS_EACH[one.kind] * MOST_GROUPS for one in labels)
     needs_content = contents and not (may_be_random and has_many_labels)
@@ -137,7 +137,7 @@ def _views(column: _Column) -> Iterator[tuple[str, list[_Vector]]]:
     """Yield each kind of sketch that suits arrays or text, and the examples as its vectors."""
     types = {type(value) for row in column for value in row}
     if str not in types:
-        arrays = list(map(_finite, column))
+        arrays = list(map(finite, column))
         yield "values", list(map(_dense, arrays))
         yield "sorted", [_dense(_quantiles(array)) for array in arrays]
     if str in types or float not in types:
@@ -166,7 +166,8 @@ def _kind_of_single_values(column: _Column) -> str:
 # Examples as vectors
 
 
-def _finite(values: Sequence[Value]) -> "NDArray[Any]":
+def finite(values: Sequence[Value]) -> "NDArray[Any]":
+    """Return numbers as an array of floats, with 0 in the place of NaN and infinity."""
     import numpy as np  # the commands start sooner without it
 
     return np.nan_to_num(np.array(values, float), posinf=0, neginf=0).clip(-1e30, 1e30)
@@ -246,7 +247,7 @@ def _of_groups(column: _Column, kind: str) -> str:
     random = Random(0)
     rows = sorted(column, key=lambda _: random.random())[: count * GROUP]
     if kind == "number":
-        table = _finite([row[0] if row else 0.0 for row in rows])[:, None]
+        table = finite([row[0] if row else 0.0 for row in rows])[:, None]
         coordinates = np.zeros(1, np.uint64)
     else:
         codes = np.array([zlib.crc32(ascii(row).encode()) for row in rows], np.uint64)
