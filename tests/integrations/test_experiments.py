@@ -14,6 +14,7 @@ from accelerate.state import AcceleratorState
 from datasets import Dataset
 from lightning.pytorch import callbacks as pl
 from safetensors.torch import load_file
+from tests.commands.test_finished_run import stored
 from tests.integrations import kit, test_export_embeddings
 from tests.integrations.kit import RUN
 from tests.integrations.test_export_like import assert_same, saved
@@ -29,6 +30,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.features.metrics.keys import EVALUATIONS_BEST
 from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.integrations.transformers import GradientMailCallback
 
@@ -87,6 +89,16 @@ def test_all_nodes_and_the_export_have_one_best_model_by_the_trainers_metric(tra
     assert first.tolist() == late.tolist() == load_file("best.safetensors")["weight"].tolist()
     assert first[0] == pytest.approx(0.9, abs=0.03)
     assert kit.commit(Scored())["weight"][0] < 0.85
+
+
+@in_both_trainers
+def test_a_late_trainer_stores_nothing_even_if_no_node_has_settled_the_best_model(train):
+    first = best_weight(train, Scored(), "first")
+    shutil.rmtree(Path(RUN, EVALUATIONS_BEST))
+    before = stored(RUN)
+    late = best_weight(train, Scored(peak=0.0, restart=True), "late")
+    assert late.tolist() == first.tolist()
+    assert stored(RUN) == before
 
 
 def test_lightning_keeps_its_own_best_if_the_global_weights_are_far_from_it(caplog):

@@ -38,6 +38,7 @@ from gradientmail.features.job.outcome import Outcome, outcome_of
 from gradientmail.features.job.state import RunState
 from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.main_node.role import MainRole
+from gradientmail.features.metrics.closed_results import ClosedResults
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
@@ -181,6 +182,8 @@ class MainWorker(Worker):
         node.learner.hooks.listeners.append(StepReporter(node.job.counts, self.note_batches))
         settings = node.syncer.settings
         manifest = run.manifest
+        found_ended = self.run_state.is_finished or self._admission.has_stopped_early
+        self._closed_results = ClosedResults(self.run_state.rounds_seen if found_ended else None)
         return JoinResult(
             settings.learner,
             run.algorithm,
@@ -189,6 +192,7 @@ class MainWorker(Worker):
             manifest.samples,
             self._admission.has_stopped_early,
             self._admission.has_described,
+            found_ended,
         )
 
     def _watch_rates(self, statement: Statement) -> None:
@@ -310,6 +314,8 @@ class MainWorker(Worker):
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""
+        if not self._closed_results.admits(evaluations):
+            return
         if self._is_running:
             is_ahead = any(self.learner.counts.mean_unmerged())
             self.thread.notify(partial(self._node.evaluations.add, evaluations, is_ahead=is_ahead))

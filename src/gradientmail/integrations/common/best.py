@@ -64,10 +64,15 @@ def find_best(trainer_session: TrainerSession, metric: str, mode: str) -> Candid
 
 
 def settle(trainer_session: TrainerSession, best: Best, last: int) -> Best:
-    """Return the result: ``best``, newer global weights that beat it, or another node's choice."""
+    """Return the result: ``best``, newer global weights that beat it, or another node's choice.
+
+    A node that has found the job ended makes no choice of its own.
+    """
 
     async def choose(exchange: Exchange) -> Best:
         run, log, commits = await _open(exchange)
+        if trainer_session.found_ended:
+            return await log.settled(last) or best
         offers = recent_offers(run, commits.latest, await log.summary())
         exact = (offer for offer in offers if offer.model == "commit")
         return await log.settle(last, better(run, best, exact) or best)

@@ -63,6 +63,8 @@ class PlannedSession(Session):
         """Whether the early stopping of ``statement`` has ended the job before."""
         self.has_described = self._join_result.has_described
         """Whether this node is the first to describe the job of an existing run, such as a fork."""
+        self.found_ended = self._join_result.found_ended
+        """Whether the job had ended when this node joined."""
 
     def _driver(self) -> Driver:
         driver = self._given_driver

@@ -123,6 +123,8 @@ class TrainerSession:
         """A sample of the model's weights right after ``close``."""
         self.closed_at: int | None = None
         """The round of the last commit that ``close`` loaded."""
+        self.found_ended = False
+        """After ``close``, whether the job had ended before this node joined."""
         self.repeats_early_stop = False
         """Whether the first step has found that early stopping ended this job before."""
         self._has_told_of_rest = False
@@ -432,6 +434,7 @@ class TrainerSession:
         if session is None or self._model is None:
             return
         self.session = None
+        self.found_ended = session.found_ended
         stopped_early |= self.repeats_early_stop
         is_at_own_limit = not (stopped_early or session.stopping)
         self.failure = session.finish(is_early=stopped_early)

@@ -31,6 +31,8 @@ class JoinResult(NamedTuple):
     """Whether this trainer's early stopping has ended the job before."""
     has_described: bool = False
     """Whether this node is the first of a fork's job, or of a run that had no description."""
+    found_ended: bool = False
+    """Whether the job had ended when this node joined. Its results are then not this node's."""
 
 
 class JobWorker(ABC):
