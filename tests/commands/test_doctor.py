@@ -339,11 +339,11 @@ def test_the_gpu_needs_at_most_half_a_gibibyte(cli):
     assert "512.0 MiB of that GPU's memory" in cli(command).out
 
 
-@pytest.mark.parametrize(("steps", "intervals"), [(1600, 4), (4000, 10)])
-def test_a_job_of_few_sync_intervals_is_predicted(steps, intervals, cli):
-    command = f"doctor --nodes 4 --sync-every 100 --steps {steps}"
+@pytest.mark.parametrize(("nodes", "steps", "intervals"), [(4, 800, 2), (4, 4000, 10), (2, 200, 1)])
+def test_a_job_of_few_sync_intervals_is_predicted(nodes, steps, intervals, cli):
+    command = f"doctor --nodes {nodes} --sync-every 100 --steps {steps}"
     assert cli(f"{command} --json").json["job_intervals"] == intervals
-    assert ("fewer than 10 sync intervals (about 4)" in cli(command).out) == (intervals == 4)
+    assert ("fewer nodes" in cli(command).out) == (intervals == 2)
 
 
 @pytest.mark.full_size

@@ -17,8 +17,8 @@ def run_script(evaluate, *, name="a", **options):
     with gm.Session(model, "run", learner_id=name, **options) as session:
         session.log_evaluation(evaluate(0))
         for step in range(1, 100):
-            for array in model.values():
-                array += 1
+            model["a"] += 1
+            model["b"] += 1
             session.step(samples=1, loss=1 / step)
             session.log_evaluation(evaluate(step))
             if session.stopping:

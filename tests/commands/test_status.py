@@ -132,6 +132,8 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(0, 40, 4), {}, "late", 0.25, False),
         ((), {}, "late", 0.0, False),
         ((), {"joined_ago": 25}, "starting", 0.0, False),
+        ((), {"joined_ago": 90}, "starting", 0.0, False),  # it compiles its model
+        ([38, 39], {"joined_ago": 90}, "live", 1.0, False),
         (range(36, 40), {"joined_ago": 200}, "live", 1.0, False),  # after a slow start
         ([*range(20), 38, 39], {"joined_ago": 15}, "live", 1.0, False),  # it has come back
         ((), {"ago": 130}, "silent", 0.0, True),

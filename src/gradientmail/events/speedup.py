@@ -20,6 +20,8 @@ class Speedup:
     seconds_alone: float
     """The time that the fastest node would have needed for the same steps."""
     fastest: str
+    nodes: int
+    """The most nodes that have trained together."""
     repeated: float
     """The share of the nodes' steps that went beyond the job's length."""
     dropped: float

@@ -97,6 +97,7 @@ def test_uploads_slower_than_rounds_are_reported_where_they_are_the_cause() -> N
         await asyncio.gather(life(quick, 100), life(far, 100))
         missed = [e for e in happened(far, LearnerMissing) if e.learner == "far"]
         assert "its upload 6 s" in missed[0].why
+        assert "session.step" not in missed[0].why  # its figures show that it calls that
         for node in (quick, far):
             await node.kill()
 

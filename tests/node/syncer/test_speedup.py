@@ -11,9 +11,11 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands.base import find_run
+from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.core.syncer.publisher import Publisher
+from gradientmail.events.speedup import Speedup
 from gradientmail.features.timing.loop_load import LoopLoad
 from gradientmail.node.records import Exchange, SnapshotRecord
 
@@ -129,13 +131,40 @@ def test_a_node_that_waits_for_every_round_loses_that_time():
     assert "of their time" in problems_of(status, 0.0)[0].text
 
 
-@pytest.mark.parametrize(("steps", "most"), [(160, 10**9), (160, 40), (800, 40)])
+@pytest.mark.parametrize(("steps", "most"), [(240, 10**9), (240, 40), (1600, 40)])
 def test_a_job_of_few_sync_intervals_is_named_before_its_end(steps, most):
     world = world_of(steps)
-    status, _ = after(world, [lambda x=x: take_part(world.node(x), most=most) for x in "ab"])
-    assert status.speedup.job_intervals == pytest.approx(steps / 2 / 20, rel=0.15)
+    status, _ = after(world, [lambda x=x: take_part(world.node(x), most=most) for x in "abcd"])
+    assert status.speedup.job_intervals == pytest.approx(steps / 4 / 20, rel=0.15)
     notices = [each.text for each in problems_of(status, 0.0) if each.is_notice]
-    assert ["fewer than 10 sync intervals" in text for text in notices] == [True] * (steps == 160)
+    assert ["fewer nodes" in text for text in notices] == [True] * (steps == 240)
+
+
+def test_two_nodes_that_are_nearly_twice_as_fast_get_no_advice():
+    world = world_of(160)
+    nodes = [lambda x=x: take_part(world.node(x, step_seconds=3.0)) for x in "ab"]
+    status, _ = after(world, nodes)
+    assert "speedup in steps 1.9" in status.speedup.sentences()[0]
+    assert status.speedup.job_intervals < 5
+    assert problems_of(status, 0.0) == []
+
+
+@pytest.mark.parametrize(
+    ("figures", "fact"),
+    [
+        ({"waiting": 0.4, "seconds": 20, "seconds_alone": 24}, None),  # it shows no speedup yet
+        ({"waiting": 0.3, "seconds_alone": 370}, None),
+        ({"dropped": 0.503}, None),  # it shows that "up to 50% needs no action"
+        ({"waiting": 0.4}, "40% of their time"),
+        ({"dropped": 0.7, "seconds_alone": 390}, "70% of the steps"),
+    ],
+)
+def test_advice_agrees_with_the_figures_beside_it(figures, fact):
+    usual = {"seconds": 200, "seconds_alone": 240, "nodes": 2, "waiting": 0, "dropped": 0}
+    speedup = Speedup(fastest="a", repeated=0, intervals=50, job_intervals=50, **usual | figures)
+    advice = list(conditions_of(speedup))
+    assert [fact in text for text in advice] == [True] * (fact is not None)
+    assert not any("connection" in text or "mailbox" in text for text in advice)  # none is measured
 
 
 @pytest.mark.parametrize(("steps", "is_shown"), [(200, False), (600, True)])

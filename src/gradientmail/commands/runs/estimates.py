@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import PlannedRun, Prices
-from gradientmail.commands.runs.conditions import conditions_in
+from gradientmail.commands.runs.conditions import few_intervals
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
 from gradientmail.features.options.diloco import DiLoCo
@@ -27,8 +27,7 @@ def lines_of_job(workload: PlannedRun, steps: int) -> Iterator[str]:
         f"\nWith {counted(workload.nodes, 'node')}, a job of {steps:,} steps lasts about "
         f"{counted(max(round(intervals), 1), 'sync interval')} of {workload.sync_every:,} steps."
     )
-    if workload.nodes > 1:
-        yield from (f"{text}." for text in conditions_in({"job_intervals": max(intervals, 1)}))
+    yield from (f"{text}." for text in few_intervals(intervals, workload.nodes))
 
 
 def as_fields(

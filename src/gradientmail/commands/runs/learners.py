@@ -19,6 +19,7 @@ from gradientmail.features.departures.node_histories import (
 )
 from gradientmail.features.departures.node_states import (
     FEW_ROUNDS,
+    PAUSE_SECONDS,
     Case,
     Evidence,
     State,
@@ -231,8 +232,9 @@ def _evidence(
     lease = beat or Beat()
     own = [record.round for record, _ in merged]
     joined = history.joined.round if history.joined else _round_at(lease.since or 0.0, rounds)
-    # Once it is in a few rounds, or has left, the rounds of its startup no longer count as missed.
-    first = own[0] if own and (beat is None or len(own) >= FEW_ROUNDS) else 0
+    is_new = lease.since is not None and now - lease.since < PAUSE_SECONDS
+    # The rounds before its first may be those of its startup, unless it is old and in few rounds.
+    first = own[0] if own and (is_new or beat is None or len(own) >= FEW_ROUNDS) else 0
     numbers = [record.round for record in rounds.recent]
     last_round = max(last_round, joined - 1)
     is_dated = last_round >= rounds.oldest or (history.joined and joined >= rounds.oldest)
@@ -242,6 +244,7 @@ def _evidence(
         is_lost=history.lost is not None,
         has_lease=beat is not None,
         is_merger=node_ids.is_merger(name),
+        is_starting=is_new and last_round < joined,
         timeout=timeout_of(lease),
         beat_seconds=None if lease.at is None else now - lease.at,
         commit_seconds=rounds.commit_seconds,

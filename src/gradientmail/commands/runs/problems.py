@@ -31,8 +31,8 @@ PAUSING = (
     "and becomes a problem if its heartbeats have stopped too"
 )
 SLOW = (
-    "Most recent rounds were merged without {}. If that was not just a pause, use a faster network "
-    "or machine, or raise quorum_size or sync_every in the next run"
+    "Most recent rounds were merged without {}. If that was not just a pause, raise quorum_size or "
+    "sync_every in the next run"
 )
 
 

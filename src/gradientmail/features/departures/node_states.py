@@ -47,6 +47,8 @@ class Evidence:
     """Whether a live node has been in the run with it, and would record that it is lost."""
     has_lease: bool = False
     is_merger: bool = False
+    is_starting: bool = False
+    """Whether it has joined within ``PAUSE_SECONDS``, and no known round has shown it since."""
     timeout: float = math.inf
     """The seconds after which its lease expires."""
     beat_seconds: float | None = None
@@ -102,6 +104,7 @@ CASES: tuple[tuple[Case, State, Callable[[Evidence], bool]], ...] = (
     ("merges", "merges", lambda node: node.is_merger),
     ("starting", "starting", lambda node: node.rounds == 0 and node.possible <= FEW_ROUNDS),
     ("stuck", "late", lambda node: _has_paused(node) and node.missed_seconds > PAUSE_SECONDS),
+    ("starting", "starting", lambda node: node.is_starting),
     ("pausing", "late", lambda node: _has_paused(node) and _has_beaten_since(node)),
     ("pausing", "silent", _has_paused),
     ("slow", "late", lambda node: node.possible > max(2 * node.rounds, FEW_ROUNDS)),

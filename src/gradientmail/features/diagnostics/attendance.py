@@ -29,10 +29,8 @@ TOO_SLOW = (
     "Waiting for it would cost the run more than its steps contribute. If the run needs its data, "
     "set quorum_size to the number of nodes"
 )
-ADVICE = (
-    "That is normal while it evaluates or saves. Otherwise check that it calls session.step, and "
-    "raise sync_every or quorum_size if it is slow"
-)
+TOO_LATE = "Its snapshots come too late: raise sync_every or quorum_size"
+PAUSING = "That is normal while it evaluates or saves. Otherwise check that it calls session.step"
 
 
 @dataclass(slots=True)
@@ -107,7 +105,9 @@ class Attendance:
         streak = self._streaks[learner]
         streak.is_due = False
         rejected = tuple(dict.fromkeys(why for _, why in streak.last if why is not None))
-        advice = TOO_SLOW if self._is_too_slow and learner == self._own else ADVICE
+        advice = TOO_LATE if len(streak.tried) >= MISSED else PAUSING
+        if self._is_too_slow and learner == self._own:
+            advice = TOO_SLOW
         why = f"it had published nothing when they were merged{self._times_of(learner)}. {advice}"
         return LearnerMissing(
             learner=learner,

@@ -43,6 +43,7 @@ def speedup_of(
         seconds=tally.seconds,
         seconds_alone=done / tally.speed + tally.pauses,
         fastest=tally.fastest,
+        nodes=tally.nodes,
         repeated=min(excess / tally.made, 1.0),
         dropped=max(1 - (tally.merged + pending) / tally.made, 0.0),
         waiting=tally.waited / (tally.made + tally.waited),
