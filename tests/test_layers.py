@@ -147,6 +147,8 @@ def test_the_environment_is_read_only_for_credentials() -> None:
         "mailbox/s3/client.py: environ",
         "mailbox/s3/hugging_face.py: environ",  # the address of a stand-in
         "session/lateness.py: environ",  # the rank, before there is a process group
+        "session/launch.py: environ",  # the variables of gradientmail run
+        "utils/launch_folder.py: environ",
     }
 
 

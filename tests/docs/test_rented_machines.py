@@ -2,7 +2,6 @@
 
 import re
 import shlex
-import sys
 from pathlib import Path
 
 import torch
@@ -16,7 +15,8 @@ ENDING = "Get an alert, export the model and shut down"
 
 def test_the_script_trains_and_the_commands_work(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "argv", ["train.py", "run", "a"])
+    monkeypatch.setenv("GRADIENTMAIL_MAILBOX", "run")
+    monkeypatch.setenv("GRADIENTMAIL_NODE", "a")
     blocks = snippets("docs/rented-machines.md")
     exec(SETUP + blocks["Prepare the job"][0], names := {})
     assert names["session"].progress == 1

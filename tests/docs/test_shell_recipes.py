@@ -21,6 +21,7 @@ from tests.docs.pages import PAGES, ROOT
 from tests.forked import PATIENCE, script
 
 import gradientmail as gm
+from gradientmail.commands import main
 
 RENTED = "rented-machines.md"
 SLOW_TO_LEAVE = """
@@ -85,18 +86,8 @@ def running(command, nodes):
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def restart_loop(shell="sh"):
-    assert run(block(RENTED, "> job/node.sh")) == 0
-    return [shell, "job/node.sh", "run", "a"]
-
-
-def restart_loop_in_bash():
-    return restart_loop("bash")
-
-
 def service():
     """The command that systemd would run on ``b``, after the page's ``start``."""
-    restart_loop()
     Path("etc").mkdir()
     install(ssh='[ $1 != b ] || sh -c "$2"', systemctl="")
     for text in ("> job/gradientmail.service", "start()"):
@@ -129,14 +120,12 @@ def slurm():
 
 
 def slurm_around_a_command():
-    install(gradientmail='while [ "$1" != -- ]; do shift; done; shift; exec "$@"')
     Path("train.sbatch").write_text(block("clusters.md", "#SBATCH"))
-    return [*slurm()[:-2], "train.sbatch"]
+    return ["bash", "train.sbatch"]
 
 
 FORWARDING = {
-    restart_loop: 1,
-    restart_loop_in_bash: 1,
+    slurm_around_a_command: 1,
     service: 1,
     node_for_each_gpu: 2,
     skypilot: 1,
@@ -156,14 +145,13 @@ def test_sigterm_reaches_every_node_and_the_recipe_waits_for_them(recipe, signal
         assert files("left-*") == files("started-*") == FORWARDING[recipe]
 
 
-@pytest.mark.parametrize("recipe", [restart_loop, node_for_each_gpu])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_ctrl_c_or_a_hangup_leaves_no_node_in_the_background(recipe, number):
+def test_ctrl_c_or_a_hangup_leaves_no_node_in_the_background(number):
     install(python=SLOW_TO_LEAVE, gradientmail=SLOW_TO_LEAVE)
-    with running(recipe(), FORWARDING[recipe]) as process:
+    with running(node_for_each_gpu(), 2) as process:
         process.send_signal(number)
         assert process.wait(PATIENCE) == 143
-        assert files("left-*") == FORWARDING[recipe]
+        assert files("left-*") == 2
 
 
 @pytest.mark.parametrize("recipe", [*FORWARDING, slurm])
@@ -180,20 +168,23 @@ def test_the_node_of_one_gpu_fails_the_script_and_the_other_finishes(gpu):
     assert files("done") == 1
 
 
-@pytest.mark.parametrize(("failures", "starts"), [(0, 1), (2, 3), (100, 5)])
-def test_a_node_is_started_until_it_succeeds_and_five_times_at_most(failures, starts):
-    install(python=f'[ "$(grep -c python calls)" -gt {failures} ]', sleep="")
-    assert subprocess.run(service(), check=False).returncode == (failures > 4)
-    assert calls().count("python job/train.py ssh://a/~/run b") == starts
-    assert calls().count("sleep 30") == starts - 1
+def test_the_service_starts_a_node_that_retries(monkeypatch):
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.FIRST_PAUSE_SECONDS", 0.0)
+    install(python='echo "$GRADIENTMAIL_NODE $GRADIENTMAIL_RESTART" >> nodes; exit 3')
+    _, _, *arguments = service()
+    arguments[arguments.index("ssh://a/~/run")] = "run"
+    assert main(arguments) == 3
+    assert Path("nodes").read_text() == "b 1\n" * 5
 
 
-def test_sigterm_between_two_attempts_ends_the_loop():
-    install(python="exit 1", sleep=f"touch started-$$; exec {shutil.which('sleep')} 1000")
-    with running(restart_loop(), 1) as process:
-        process.terminate()
-        assert process.wait(PATIENCE) == 143
-    assert calls() == ["python job/train.py run a", "sleep 30"]
+def test_a_shipped_edit_is_stated_for_one_start():
+    install(scp="", ssh='[ $1 != b ] || sh -c "$2"', systemctl="")
+    assert run(block(RENTED, "ship()")) == 0
+    assert [call.split(" ", 1)[1] for call in calls() if call.startswith("systemctl")] == [
+        "set-environment GRADIENTMAIL_CHANGES=code",
+        "restart gradientmail",
+        "unset-environment GRADIENTMAIL_CHANGES",
+    ]
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
@@ -206,10 +197,9 @@ def test_systemd_has_no_objection_to_the_unit():
 
 
 @pytest.mark.parametrize("is_preempted", [True, False], ids=["preemption", "time limit"])
-@pytest.mark.parametrize("recipe", [slurm, slurm_around_a_command])
-def test_the_slurm_job_outlives_its_node_and_is_requeued_once(is_preempted, recipe):
+def test_the_slurm_job_outlives_its_node_and_is_requeued_once(is_preempted):
     install(python=SLOW_TO_LEAVE)
-    with running(recipe(), 1) as process:
+    with running(slurm(), 1) as process:
         (started,) = Path().glob("started-*")
         os.kill(int(started.name.removeprefix("started-")), signal.SIGTERM)  # as Slurm does
         if is_preempted:
@@ -245,7 +235,7 @@ def test_the_machines_stay_on_without_an_export_and_the_alert_always_comes(faili
     assert calls()[-1].endswith("@status.txt phone")
 
 
-@pytest.mark.parametrize("text", ["set_up()", "start()"])
+@pytest.mark.parametrize("text", ["set_up()", "start()", "ship()"])
 @pytest.mark.parametrize("failing", "abc")
 def test_a_machine_that_cannot_be_prepared_fails_the_recipe(text, failing):
     install(scp="", ssh=f'[ $1 != {failing} ] || [ "$2" = gradientmail ]')
@@ -256,4 +246,4 @@ def test_every_recipe_that_starts_a_background_process_is_tested_here():
     pages = [*PAGES, ROOT / "README.md", ROOT / "examples/README.md"]
     every = (each for page in pages for each in blocks(page))
     found = {each for each in every if re.search(r"(?<![&>])&(?!&)", each)}
-    assert found == {block(RENTED, "> job/node.sh"), block("tools.md", "for gpu")}
+    assert found == {block("tools.md", "for gpu")}

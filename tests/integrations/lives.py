@@ -180,8 +180,7 @@ def live(script, life):
     """Be the command of one ``gradientmail run``, and return the exit status."""
     import gradientmail as gm
     from gradientmail.events.reporting import STORY
-    from gradientmail.integrations.launch import VARIABLE
-    from gradientmail.integrations.launch.folder import LaunchFolder
+    from gradientmail.utils.launch_folder import VARIABLE, LaunchFolder
 
     os.chdir(life.folder)
     os.environ[VARIABLE] = tempfile.mkdtemp(dir=Path(life.mailbox).parent)
@@ -189,7 +188,6 @@ def live(script, life):
     LaunchFolder.inherited().write_arguments(
         {
             "mailbox": life.mailbox,
-            "total_samples": "trainer",
             "level": STORY,
             "algorithm": gm.DiLoCo.auto(sync_warmup=0, fragments=1, **timing),
             "resume": life.resume,

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -97,18 +98,18 @@ def transformers_trainer(model):
     return Trainer(model, arguments, train_dataset=ROWS)
 
 
-def train_with_transformers(model, own_mailbox=None):
+def train_with_transformers(model, own=None):
     trainer = transformers_trainer(model)
-    if own_mailbox:
-        trainer.add_callback(for_transformers.GradientMailCallback(own_mailbox))
+    if own:
+        trainer.add_callback(for_transformers.GradientMailCallback(**own))
     add_callback(trainer.callback_handler)  # as the import hook does
     trainer.train()
 
 
-def train_with_lightning(package, integration, model, own_mailbox=None):
+def train_with_lightning(package, integration, model, own=None):
     class Wrapper(Steps, package.LightningModule):
         def configure_callbacks(self):
-            return [integration.GradientMailCallback(own_mailbox)] if own_mailbox else []
+            return [integration.GradientMailCallback(**own)] if own else []
 
     module = Wrapper()
     module.model = model
@@ -138,17 +139,29 @@ def test_a_second_training_is_refused_and_keeps_its_model(train, launch):
 
 
 @each_trainer
-def test_a_script_with_the_callback_gets_no_second(train, launch, steps):
-    folder = launch()
-    train(kit.language_model(), own_mailbox="own")
+def test_a_script_with_the_callback_gets_the_flags_and_no_second(train, launch, steps):
+    folder = launch("--node", "named")
+    with pytest.raises(gm.RunConfigMismatch, match="own"):
+        train(kit.language_model(), own={"mailbox": "own"})
+    train(kit.language_model(), own={"config": {"dropout": 0.1}})
     assert len(steps) == 8
-    assert Path("own/manifest.json").exists()
-    assert not Path(kit.RUN, "manifest.json").exists()
+    assert {part["learner"] for part in kit.participants()} == {"named"}
     assert folder.has_reached("joined")
 
 
 @each_trainer
-def test_sigterm_saves_publishes_and_ends_the_script(train, launch, steps):
+def test_a_refusal_shows_none_of_our_frames(train, launch):
+    launch()
+    train(kit.language_model())
+    launch()
+    with pytest.raises(gm.RunConfigMismatch, match="--restart") as raised:
+        train(kit.language_model())
+    assert {frame.filename for frame in traceback.extract_tb(raised.tb)} == {__file__}
+
+
+@each_trainer
+@pytest.mark.parametrize("own", [None, {"total_samples": "trainer"}])
+def test_sigterm_saves_publishes_and_ends_the_script(train, own, launch, steps):
     def preempt_in_third_step(*_):
         if len(steps) == 2:
             signal.raise_signal(signal.SIGTERM)
@@ -157,7 +170,7 @@ def test_sigterm_saves_publishes_and_ends_the_script(train, launch, steps):
     model = kit.language_model()
     model.register_forward_hook(preempt_in_third_step)
     with pytest.raises(SystemExit, match="143"):
-        train(model)
+        train(model, own=own)
     assert [part["steps"] for part in kit.participants()] == [3]
     assert [*Path("out").glob("checkpoint-3"), *Path("out").rglob("*step=3.ckpt")]
 

@@ -4,8 +4,7 @@ import logging
 
 from gradientmail.commands import main
 from gradientmail.events import reporting
-from gradientmail.integrations.launch import VARIABLE
-from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.utils.launch_folder import VARIABLE, LaunchFolder
 
 
 def adopting(mailbox, request):

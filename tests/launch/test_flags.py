@@ -22,7 +22,7 @@ def launch(request, tmp_path, monkeypatch):
 
 
 def test_set_takes_the_options_of_a_node_beside_those_of_the_run(launch):
-    def join(total_samples, count, deal, manage_outputs, resume, **options):
+    def join(total_samples, count, deal, **options):
         return gm.Session({"weight": np.zeros(4, np.float32)}, **options)
 
     node = "poll_interval=7 billed=true scratch=spill threads=3 backend=NumpyBackend"

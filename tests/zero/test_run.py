@@ -14,8 +14,7 @@ from tests.zero.test_trainers import BATCHES, ZERO, lightning_strategy
 
 import gradientmail as gm
 from gradientmail.events.reporting import STORY
-from gradientmail.integrations.launch import VARIABLE
-from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.utils.launch_folder import VARIABLE, LaunchFolder
 
 
 def round_robin():
@@ -89,7 +88,7 @@ def launches(train):
     folder = LaunchFolder(Path(f"launch-{dist.get_rank()}").absolute())
     folder.path.mkdir()
     launch = {"level": STORY}
-    folder.write_arguments({"mailbox": "run", "total_samples": "trainer"} | launch)
+    folder.write_arguments({"mailbox": "run"} | launch)
     with (
         patch.dict(os.environ, {VARIABLE: str(folder.path)}),
         patch("gradientmail.events.spelling._in_use", {}),

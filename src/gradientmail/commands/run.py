@@ -1,10 +1,11 @@
-"""``gradientmail run URL -- COMMAND``: an unchanged training command becomes a node."""
+"""``gradientmail run URL -- COMMAND``: starts a training command as a node."""
 
 import argparse
 import asyncio
 import inspect
 import logging
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,12 @@ from gradientmail.commands.base import (
     option_value,
     run_option,
 )
+from gradientmail.commands.runs.records import newest_round
 from gradientmail.core.syncer.run_discovery import find_manifest
+from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import STORY
-from gradientmail.features.admission.admission import LATE
+from gradientmail.features.job.keys import STOPS
+from gradientmail.features.job.stop_requests import StopRequests
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.sweep import is_sweep_unfinished
@@ -44,6 +48,15 @@ NODE_OPTIONS = sorted(
     - {"optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 )
 """The keywords of ``Session`` that ``--set`` takes. The others come from flags or the trainer."""
+SWITCHES = {
+    "restart": False,
+    "sweep": False,
+    "deal": True,
+    "resume": True,
+    "model_files": True,
+    "manage_outputs": True,
+}
+"""Flags that have an argument of the same name, with their defaults."""
 BACKENDS = [name for name in backends.__all__ if name.removesuffix("Backend") not in ("", name)]
 
 
@@ -53,11 +66,11 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "run",
         help="start a training command as a node of a run",
         usage="%(prog)s url [options] -- command ...",
-        description="Run an unmodified training command as a node. Its transformers, TRL, "
-        "Lightning or mlx-lm trainer joins the run, or creates it. The nodes shard "
-        "the data, and split the training steps that the first node's trainer would "
-        "take alone. The exit status is the command's. On SIGTERM the node saves a "
-        "checkpoint, publishes its steps and exits with status 143. After gradientmail stop it "
+        description="Run a training command as a node. If its script has a session or a "
+        "callback, the address and the flags reach that. Otherwise its transformers, TRL, "
+        "Lightning or mlx-lm trainer joins the run, and the nodes split the steps that it would "
+        "take alone. The exit status is the command's. On SIGTERM a trainer saves a checkpoint, "
+        "and the node uploads its steps and exits with status 143. After gradientmail stop it "
         "does the same, and exits with status 4.",
     )
     parser.add_argument("url", help=URL_HELP)
@@ -79,16 +92,24 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--restart",
         action="store_true",
-        help="state that this is the same job again, even if its code has been edited: if the run "
-        "is finished by then, load its model instead of failing",
+        help="this node may find its job finished: it then loads the final model instead of "
+        "failing",
     )
     parser.add_argument(
         "--change",
         action="append",
         default=[],
         metavar="SETTING",
-        help="change the run's job on purpose: a setting such as learning_rate, or data, or "
+        help="change the run's job on purpose: a setting such as learning_rate, or code, data or "
         "frozen; may be repeated",
+    )
+    parser.add_argument(
+        "--retries",
+        type=_retries,
+        default=0,
+        metavar="N",
+        help="start the command again up to N times if it fails, after 5 to 60 s; never after a "
+        "refusal, a stop, or a signal to end",
     )
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
@@ -177,7 +198,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "--allow-alone",
         action="store_true",
         help="do not end a command that takes optimizer steps for 30 s without having imported a "
-        "trainer",
+        "trainer or GradientMail",
     )
     output = parser.add_mutually_exclusive_group()
     output.add_argument(
@@ -202,6 +223,10 @@ def _option(text: str) -> tuple[str, object]:
         raise argparse.ArgumentTypeError(f"{error}, {', '.join(NODE_OPTIONS)}") from None
 
 
+def _retries(text: str) -> int:
+    return 0 if text == "0" else amount(text)
+
+
 def _rate_factor(text: str) -> object:
     _, value = run_option(f"rate_factor={text}")
     return 1 if value in (None, "off") else value
@@ -214,12 +239,24 @@ async def run(arguments: argparse.Namespace) -> int:
     )
 
     command = _checked_command(arguments.command)
-    callback_arguments = _callback_arguments(arguments)
-    algorithm = callback_arguments["algorithm"]
-    is_late = await _check_mailbox(arguments.url, algorithm, is_sweep=arguments.sweep)
-    restart = arguments.restart or (LATE if is_late else False)
-    launch = {"level": _level(arguments), "restart": restart}
-    return await supervise(command, callback_arguments | launch, allow_alone=arguments.allow_alone)
+    flags = _flags(arguments)
+    exchange = await _checked_mailbox(arguments.url, flags["algorithm"], is_sweep=arguments.sweep)
+    if await (is_sweep_unfinished if arguments.sweep else is_unfinished)(exchange):
+        flags["unfinished"] = flags["mailbox"], arguments.sweep
+    earlier_stops = await _passed_stops(exchange) if arguments.retries else set()
+
+    async def was_stopped() -> bool:
+        with suppress(GradientMailError, OSError):  # the node waits for the store, or reports it
+            return bool(await _passed_stops(exchange) - earlier_stops)
+        return False
+
+    return await supervise(
+        command,
+        flags,
+        allow_alone=arguments.allow_alone,
+        retries=arguments.retries,
+        was_stopped=was_stopped,
+    )
 
 
 def _checked_command(words: list[str]) -> list[str]:
@@ -232,8 +269,8 @@ def _checked_command(words: list[str]) -> list[str]:
     return command
 
 
-def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Check the flags, and turn them into keyword arguments of ``GradientMailCallback``."""
+def _flags(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Check the flags, and return those that were given, as ``Launch`` takes them."""
     options = {name: value for name, value in arguments.set if name not in NODE_OPTIONS}
     if "total_samples" in options:
         raise ValueError("give the run's length as --total-samples or --total-tokens")
@@ -245,21 +282,20 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     if arguments.rate_factor is not None:
         options["rate_factor"] = arguments.rate_factor
     folder = path_of(arguments.url)
-    return {
+    flags = {
         # The command may change its working directory.
         "mailbox": arguments.url if folder is None else str(Path(folder).absolute()),
         "algorithm": DiLoCo.auto(**options),
-        "total_samples": None if length else "trainer",
-        "count": "samples" if arguments.total_samples else "auto",
-        "deal": checked_deal(arguments.deal),
-        "resume": arguments.resume,
-        "restart": arguments.restart,
-        "changes": arguments.change,
-        "sweep": arguments.sweep,
-        "model_files": arguments.model_files,
-        "manage_outputs": arguments.manage_outputs,
+        "level": _level(arguments),
         **_node_options(arguments),
     }
+    if length:
+        flags["count"] = "samples" if arguments.total_samples else "auto"
+    if arguments.change:
+        flags["changes"] = arguments.change
+    checked_deal(arguments.deal)
+    switches = {name: getattr(arguments, name) for name in SWITCHES}
+    return flags | {name: value for name, value in switches.items() if value != SWITCHES[name]}
 
 
 def _node_options(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -269,6 +305,7 @@ def _node_options(arguments: argparse.Namespace) -> dict[str, Any]:
         "buffers": arguments.buffers,
         "stop_timeout": arguments.stop_timeout,
     }
+    options = {name: value for name, value in options.items() if value is not None}
     options |= {name: value for name, value in arguments.set if name in NODE_OPTIONS}
     if options.get("backend") not in (None, *BACKENDS):
         raise ValueError(f"backend must be one of {', '.join(BACKENDS)}")
@@ -283,11 +320,8 @@ def _level(arguments: argparse.Namespace) -> int:
     return {0: STORY, 1: logging.INFO}.get(arguments.verbose, logging.DEBUG)
 
 
-async def _check_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> bool:
-    """Raise if the store cannot be reached, or holds a run with other options.
-
-    Return whether its run, or its sweep, is unfinished.
-    """
+async def _checked_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> Exchange:
+    """Open the store. Raise if it cannot be reached, or holds a run with other options."""
     store = await asyncio.to_thread(open_with_key, url, customer_key())
     if description_of(store).kind == "memory":
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")
@@ -298,4 +332,17 @@ async def _check_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> bool
     if manifest is not None and not await may_be_failed_attempt(exchange, manifest):
         existing = read_run(manifest)
         matching_run(manifest, existing.schema, algorithm, existing.averaged)
-    return await (is_sweep_unfinished if is_sweep else is_unfinished)(exchange)
+    return exchange
+
+
+async def _passed_stops(exchange: Exchange) -> set[str]:
+    """Return the requests of ``gradientmail stop`` that a node would ignore if it joined now."""
+    manifest = await exchange.manifest()
+    if manifest is None:
+        return set()
+    newest = await newest_round(exchange, read_run(manifest))
+    last = await exchange.round(newest) if newest >= 0 else None
+    keys = await exchange.keys(STOPS)
+    requests = StopRequests(in_flight=0)
+    requests.observe(keys, last)
+    return set(keys) if last is not None and requests.is_passed(last) else set()

@@ -22,7 +22,9 @@ from typing import Any, NamedTuple
 from gradientmail.errors import MissingExtra, TrainingIncomplete
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
+from gradientmail.integrations.common.options import launched
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
+from gradientmail.session.launch import Launch, exit_unless_expected, with_added_signals
 from gradientmail.session.lookup import ledger_in
 
 try:
@@ -152,7 +154,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     epochs of ``fit`` are those of the run.
 
     Args:
-        mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
+        mailbox: a folder, ``s3://bucket/prefix``, or a store. Default: the address of
+            ``gradientmail run``.
         total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps that
             the creator's ``fit`` would make alone. Without ``shard`` or ``batch_size``, a node then
             joins after its first batch, which shows the size.
@@ -165,7 +168,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             need not go through ``shard``.
         manage_outputs: whether a ``CSVLogger`` or ``TensorBoard`` whose path another node has adds
             ``_node-NAME`` to it, and a ``ModelCheckpoint`` replaces its file by a rename.
-        options: passed to ``Session``.
+        options: passed to ``Session``, such as ``config`` or ``learner_id``.
 
     """
 
@@ -177,7 +180,7 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def __init__(
         self,
-        mailbox: Mailbox | str | Path,
+        mailbox: Mailbox | str | Path | None = None,
         *,
         total_samples: planned_session.TotalSamples = None,
         learning_rate: Callable[[float], Any] | None = None,
@@ -190,14 +193,15 @@ class GradientMailCallback(keras.callbacks.Callback):
         # A subclass's hook may touch the model, which is safe only while ``fit`` waits for it.
         self.async_safe = type(self).on_train_batch_end is GradientMailCallback.on_train_batch_end
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
-        self._mailbox = mailbox
-        self._options = planned_session.with_total(options, total_samples)
-        self._options["restart"] = after_looking(mailbox, options.get("restart", False))
+        launch = Launch.inherited()
+        launch.choice("count", "samples")  # refuses --total-tokens
+        self._mailbox, self._options = launched(mailbox, options, total_samples)
+        self._options["restart"] = after_looking(self._mailbox, self._options.get("restart", False))
         self._learning_rate = learning_rate
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
-        self._deal = checked_deal(deal)
-        self._manages_outputs = manage_outputs
+        self._deal = launch.choice("deal", checked_deal(deal), default=True)
+        self._manages_outputs = launch.choice("manage_outputs", manage_outputs, default=True)
         self._data: ShardedData | None = None
         self.session: planned_session.PlannedSession | None = None
         """The open session; None before and after training."""
@@ -304,7 +308,7 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def _join(self, step_samples: int) -> planned_session.PlannedSession:
         fit = self._fit
-        options = self._options
+        options = with_added_signals(self._options)
         if options.get("group") is None:  # before a run with other names exists
             refuse_replicas(self.model)
         if self.params.get("verbose"):
@@ -575,6 +579,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)
         if self._failure is not None:  # only now, since the last checkpoint is saved
             raise self._failure
+        exit_unless_expected(self.stop_signal, self._options.get("stop_on", ()))
 
     def _lack_of_epochs(self) -> TrainingIncomplete | None:
         """Return the error for a ``fit`` that had no epoch left, if the run is unfinished."""

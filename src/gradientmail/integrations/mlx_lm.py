@@ -74,8 +74,6 @@ class _Training(TrainingCallback):
         total_samples: TotalSamples,
         count: str,
         deal: bool | str,
-        resume: bool = True,  # mlx-lm saves only weights, and the run has newer ones
-        manage_outputs: bool = True,  # it has no file logger, and does not push
         sweep: Sweep | None = None,
         **options: Any,
     ) -> None:

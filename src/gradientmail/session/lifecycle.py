@@ -11,7 +11,16 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from gradientmail.errors import SessionClosed, TrainingIncomplete
+from gradientmail.errors import (
+    LearnerReplaced,
+    MailboxRefused,
+    MissingExtra,
+    RunConfigMismatch,
+    RunLost,
+    SchemaMismatch,
+    SessionClosed,
+    TrainingIncomplete,
+)
 from gradientmail.events import LoopCaution
 from gradientmail.events.process import subscribe, unsubscribe
 from gradientmail.events.reporting import in_words, inform
@@ -26,7 +35,7 @@ from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.options.auto import OptimizerKind
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState
-from gradientmail.session import exit_status
+from gradientmail.session import exit_status, launch
 from gradientmail.session.cell_watch import CellWatch
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.checks import check_plan
@@ -40,11 +49,21 @@ from gradientmail.session.rank_workers import FollowerWorker, LeaderWorker
 from gradientmail.session.ranks.process_group import connect, has_ranks
 from gradientmail.session.run_rates import RunRates
 from gradientmail.session.worker import SessionArguments, Worker
-from gradientmail.utils import child_processes, open_sessions, stop_signals
+from gradientmail.utils import child_processes, launch_folder, open_sessions, stop_signals
 from gradientmail.utils.cells import is_in_cell
 from gradientmail.utils.loop_thread import is_background_thread
 from gradientmail.utils.open_sessions import OpenSession
 from gradientmail.utils.tracebacks import PlainRefusals
+
+LASTING = (
+    RunConfigMismatch,
+    SchemaMismatch,
+    MailboxRefused,
+    MissingExtra,
+    RunLost,
+    LearnerReplaced,
+)
+"""After these errors, ``gradientmail run`` does not start its command again."""
 
 
 class Driver(NamedTuple):
@@ -76,12 +95,14 @@ class Lifecycle:
         at_exit: Callable[[BaseException | None], None],
         close_loop: Callable[[], None],
         allow_unfinished: bool = False,
+        adds_signals: bool = False,
     ) -> None:
         """Do not join yet.
 
         ``at_exit`` gets the error that ends the program, if the session is open by then.
         ``close_loop`` is called once the script may no longer use the session.
         With ``allow_unfinished``, the session never sets the exit status for an unfinished job.
+        With ``adds_signals``, it also stops on SIGTERM under ``gradientmail run``, and then exits.
         """
         self.state = SessionState.UNJOINED
         self.step: Callable[[int], None] = partial(_refuse, SessionState.CLOSED)
@@ -96,6 +117,9 @@ class Lifecycle:
         self._arguments: SessionArguments | None = arguments
         self._group = group
         self._signals = signals
+        self._adds_signals = adds_signals
+        self._added = frozenset[int]()
+        """The signals that it catches without the script's knowledge."""
         self._at_exit = at_exit
         self._close_loop = close_loop
         self._allow_unfinished = allow_unfinished
@@ -168,7 +192,10 @@ class Lifecycle:
 
     def defer(self) -> None:
         """Prepare for joining later. A loader's workers may start before then."""
-        child_processes.shield(self, self._signals)
+        child_processes.shield(self, self._signals | self._signals_to_add())
+
+    def _signals_to_add(self) -> frozenset[int]:
+        return launch.added_signals(self._signals) if self._adds_signals else frozenset()
 
     def may_have_run(self) -> bool:
         """Whether the mailbox holds a run. Ranks cannot agree on that before they have joined."""
@@ -183,6 +210,7 @@ class Lifecycle:
             raise SessionClosed(CLOSED)
         try:
             exit_status.exit_before_other_run(partial(run_id_in, arguments.mailbox))
+            launch.note_joining()
             open_sessions.end_interrupted()
             subscribe(self, arguments.callbacks)
             worker = _worker_for(_with_driver(arguments, driver), self._group or driver.group)
@@ -192,7 +220,8 @@ class Lifecycle:
             self.state = self.state.changed_to(SessionState.OPEN)
             self.step = worker.step
             self._register(arguments.mailbox)
-            stop_signals.listen(worker.note_stop_signal, self._signals)
+            self._added = self._signals_to_add()
+            stop_signals.listen(worker.note_stop_signal, self._signals | self._added)
             stop_signals.before_hangup(worker.note_stop_signal, worker.hang_up)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self.end(error)
@@ -254,6 +283,21 @@ class Lifecycle:
             self.exit_if_preempted(error)
             raise
         self.end(None)
+        if self._is_terminated and self._failure is None:
+            launch.exit_unless_expected(self.worker.run_state.signal, self._signals)
+
+    @property
+    def _is_terminated(self) -> bool:
+        if not self._added:
+            return False
+        run_state = self.worker.run_state
+        return run_state.signal in self._added and not run_state.is_finished
+
+    def exit_if_terminated(self) -> None:
+        """Between two steps, leave and exit after a signal that the script does not expect."""
+        is_due = self._is_terminated and self.state is SessionState.OPEN
+        if is_due and threading.current_thread() is threading.main_thread():
+            self.leave(SessionState.CLOSED, StopReason.PROGRAM)
 
     def raise_failure(self) -> None:
         """If the job has failed, raise its error, but only once."""
@@ -281,6 +325,8 @@ class Lifecycle:
     ) -> None:
         """Leave at once, unless the worker has left already."""
         self._refuse_from_now(state)
+        if isinstance(error or self._failure, LASTING):
+            launch_folder.note("final")
         was_open = self._entry is not None
         open_sessions.closed(self._entry)
         if self._cells is not None:
@@ -323,6 +369,7 @@ class Lifecycle:
             return
         if not (self.worker.run_state.is_finished or exit_status.of_run(self._run_id)):
             exit_status.expect(self._run_id, status)
+            launch_folder.note("stopped" if status == STOPPED_STATUS else "final")
             inform(f"the job is unfinished, so this process will exit with status {status}")
 
     def exit_if_preempted(self, error: BaseException | None) -> None:

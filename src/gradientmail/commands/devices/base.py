@@ -16,6 +16,12 @@ BUSY_WIDTH = 2048
 TIMED_PRODUCTS = 8
 
 
+class _TrialSession(Session):
+    """A session that is no node of the user's run, whatever the environment says."""
+
+    _FOLLOWS_LAUNCH = False
+
+
 class DeviceFault(Exception):
     """A check of ``doctor --device`` has failed; the message says how."""
 
@@ -61,7 +67,7 @@ class Sessions:
     def open(self, model: torch.nn.Module, mailbox: Mailbox, **options: Any) -> Session:
         """Make a session with these keyword arguments."""
         self.raise_if_aborted()
-        session = Session(
+        session = _TrialSession(
             model, mailbox, poll_interval=0.02, callbacks=[self._note], scratch=None, **options
         )
         self._opened.append(session)

@@ -18,11 +18,31 @@ from gradientmail.integrations.common.planned_session import TotalSamples, with_
 from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.lateness import after_looking
+from gradientmail.session.launch import Launch, disagreement, with_added_signals
 from gradientmail.session.lookup import run_id_in
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 """The arguments of ``Session`` that a callback does not accept as options."""
+
+
+class KeyedSweep(Sweep):
+    """A sweep that opens its trials with the customer key of ``gradientmail run``, if any."""
+
+    def mailbox_at(self, address: str) -> Mailbox | str:
+        """Return what a session takes for this address."""
+        return Launch.inherited().with_key(address)
+
+
+def launched(
+    mailbox: object, options: Mapping[str, Any], total: TotalSamples, *, is_sweep: bool = False
+) -> tuple[Any, dict[str, Any]]:
+    """Return a callback's mailbox and keywords of ``Session``, with its length and the flags."""
+    launch = Launch.inherited()
+    length = launch.flags.get("algorithm", DiLoCo()).total_samples
+    if length and total == "trainer":
+        raise disagreement("total_samples", "'trainer'", str(length))
+    return launch.applied(mailbox, with_total(options, total), is_sweep=is_sweep)
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,7 +65,7 @@ class CallbackOptions:
     @classmethod
     def checked(
         cls,
-        mailbox: Mailbox | str | Path,
+        mailbox: Mailbox | str | Path | None,
         count: Count,
         total_samples: TotalSamples,
         session: Mapping[str, Any],
@@ -55,7 +75,7 @@ class CallbackOptions:
         sweep: bool | Sweep = False,
         manage_outputs: bool = True,
     ) -> Self:
-        """Raise ``TypeError`` or ``ValueError`` now, before the script loads a large model."""
+        """Add the flags of ``gradientmail run``, and raise before the script loads its model."""
         known = inspect.signature(Session).parameters.keys() - FROM_THE_TRAINER
         if unknown := sorted(session.keys() - known):
             raise TypeError(
@@ -64,6 +84,12 @@ class CallbackOptions:
             )
         if not isinstance(resume, bool):
             raise TypeError("resume must be True or False; pass a checkpoint's path to the trainer")
+        launch = Launch.inherited()
+        count = launch.choice("count", count, default="auto")
+        deal = launch.choice("deal", checked_deal(deal), default=True)
+        resume = launch.choice("resume", resume, default=True)
+        sweep = sweep or launch.flags.get("sweep", False)
+        manage_outputs = launch.choice("manage_outputs", manage_outputs, default=True)
         counter_for(count)
         is_planned = total_samples == "trainer"
         if is_planned and callable(count):
@@ -72,13 +98,13 @@ class CallbackOptions:
                 "count=, or give total_samples as a number in its unit"
             )
         callbacks = checked(session.get("callbacks", (log_events,)))
-        keywords = with_total({**session, "callbacks": callbacks}, total_samples)
-        trials = Sweep(mailbox) if sweep and not isinstance(sweep, Sweep) else sweep or None
+        keywords = {**session, "callbacks": callbacks}
+        address, keywords = launched(mailbox, keywords, total_samples, is_sweep=bool(sweep))
+        trials = KeyedSweep(address) if sweep and not isinstance(sweep, Sweep) else sweep or None
         if trials is None:
-            keywords["restart"] = after_looking(mailbox, keywords.get("restart", False))
-        deal = checked_deal(deal)
+            keywords["restart"] = after_looking(address, keywords.get("restart", False))
         return cls(
-            mailbox,
+            address,
             count,
             is_planned,
             keywords,
@@ -95,10 +121,11 @@ class CallbackOptions:
 
         ``describe`` returns as much of the training's job as is known. Only a sweep calls it.
         """
+        session = with_added_signals(self.session)
         if (sweep := self.sweep) is None:
-            return self
+            return replace(self, session=session)
         trial = ask(lambda: sweep.trial_for(describe(), self.session))
-        session = self.session | {"restart": self.session.get("restart") or trial.restart}
+        session["restart"] = session.get("restart") or trial.restart
         mailbox = sweep.mailbox_at(trial.address)
         return replace(self, mailbox=mailbox, session=session, trial=trial)
 

@@ -35,6 +35,8 @@ class PlannedSession(Session):
     the run's progress in the trainer's steps.
     """
 
+    _FOLLOWS_LAUNCH = False  # the callback has applied the flags
+
     def __init__(
         self,
         model: object,

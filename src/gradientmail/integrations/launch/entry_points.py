@@ -5,7 +5,7 @@ They return a callback only in a command that ``gradientmail run`` has started.
 
 import os
 
-from gradientmail.integrations.launch import VARIABLE
+from gradientmail.utils.launch_folder import VARIABLE
 
 
 def lightning_callbacks() -> list[object]:

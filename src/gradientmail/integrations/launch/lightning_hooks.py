@@ -49,11 +49,7 @@ class LaunchHooks(BeforeFit):
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Record that the trainer joins. A ``fast_dev_run`` does not."""
-        if trainer.fast_dev_run:
-            return
-        if self._added is None:
-            trainings.begin_with_own_callback()
-        else:
+        if self._added is not None and not trainer.fast_dev_run:
             trainings.begin(self._stop_on)
             self._has_joined = True
 

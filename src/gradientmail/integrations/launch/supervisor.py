@@ -5,23 +5,24 @@ The command stays in this process group, so the terminal treats it as if the she
 
 import asyncio
 import fcntl
+import itertools
 import math
 import os
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events.terminal import write_line
-from gradientmail.features.departures.causes import STOPPED_STATUS
-from gradientmail.integrations.launch import VARIABLE
-from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.features.departures.causes import SIGNAL_STATUS, STOPPED_STATUS
 from gradientmail.integrations.launch.watchdog import watched
+from gradientmail.session.launch import as_variables
+from gradientmail.utils.launch_folder import VARIABLE, LaunchFolder
 
 POLL_SECONDS = 0.1
 STARTUP = Path(__file__).with_name("startup")
@@ -33,10 +34,15 @@ ALONE_SECONDS = 30.0
 """Optimizer steps may prepare a model for a trainer. After this long, they are a training."""
 KILL_SECONDS = 30.0
 """A command that is ended for training alone has this long after SIGTERM."""
+FIRST_PAUSE_SECONDS = 5.0
+"""The wait before the first retry. Each later one is twice as long, up to the next value."""
+LONGEST_PAUSE_SECONDS = 60.0
+ENDED_ON_PURPOSE = {0, STOPPED_STATUS} | {
+    SIGNAL_STATUS + number for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+}
 WAYS_IN = (
-    "It must train with the trainer of transformers, TRL, Lightning or mlx-lm, and keep PYTHONPATH "
-    "and the rest of its environment. Otherwise start it without gradientmail run, and give its "
-    "loop a gradientmail.Session, or Keras's fit a GradientMailCallback"
+    "It must open a gradientmail.Session, or train with a GradientMailCallback or the trainer of "
+    "transformers, TRL, Lightning or mlx-lm, and keep PYTHONPATH and the rest of its environment"
 )
 NO_TRAINER = f"the command has ended, but no trainer has joined the run. {WAYS_IN}"
 TRAINS_ALONE = (
@@ -53,26 +59,37 @@ MAY_TRAIN_ALONE = (
 
 
 async def supervise(
-    command: Sequence[str], callback_arguments: dict[str, Any], *, allow_alone: bool
+    command: Sequence[str],
+    flags: dict[str, Any],
+    *,
+    allow_alone: bool,
+    retries: int,
+    was_stopped: Callable[[], Awaitable[bool]],
 ) -> int:
-    """Run ``command``, and return its exit status as a shell would.
+    """Run ``command``, again after a failure, and return its last exit status as a shell would.
 
-    Raises ``GradientMailError`` if the command succeeds without a trainer that has joined, or is
+    ``was_stopped`` tells whether ``gradientmail stop`` has stopped the run without this node.
+    Raises ``GradientMailError`` if the command succeeds without a node that has joined, or is
     ended for training alone, and ``TrainingIncomplete`` if the run lacks much of its training.
     """
-    with _temporary_folder() as folder, watched(folder):
-        folder.write_arguments(callback_arguments)
-        running = _Command(command, folder, math.inf if allow_alone else ALONE_SECONDS)
-        status = await running.wait()
-        if running.was_alone:
-            raise GradientMailError(ENDED_ALONE)
-        if failure := folder.read_failure():
-            raise TrainingIncomplete(failure)
-        if folder.has_reached("stopped"):  # a launcher exits with 1, whatever its workers do
+    seconds = FIRST_PAUSE_SECONDS
+    for retry in itertools.count(1):
+        with _temporary_folder() as folder, watched(folder):
+            folder.write_arguments(flags)
+            running = _Command(command, folder, math.inf if allow_alone else ALONE_SECONDS)
+            status = await running.wait()
+            if retry > retries or not running.may_be_mended(status):
+                return running.verdict(status)
+            failure = folder.read_failure() or f"the command has failed with status {status}"
+        write_line(f"{failure}. It starts again in {seconds:g} s: retry {retry} of {retries}")
+        await running.pause(seconds)
+        if not running.interruption and await was_stopped():
+            write_line("the run has been stopped meanwhile, so the command does not start again")
             return STOPPED_STATUS
-        if status == 0 and not folder.has_reached("joined"):
-            raise GradientMailError(NO_TRAINER)
-        return status
+        if running.interruption:
+            return SIGNAL_STATUS + running.interruption
+        seconds = min(2 * seconds, LONGEST_PAUSE_SECONDS)
+    raise AssertionError("the last attempt returns")
 
 
 @contextmanager
@@ -94,11 +111,13 @@ class _Command:
         """The command is ended once it has trained alone for ``alone_seconds``."""
         self._folder = folder
         self._stop_signal = 0
+        self.interruption = 0
+        """The signal by which the user or a scheduler has asked this process to end, if any."""
         self._signalled = set[int]()
         self._awaits_trainer = True
         self._began = time.monotonic()
         self._warnings = set[str]()
-        self.was_alone = False
+        self._was_alone = False
         """Whether the command is ended for training alone."""
         self._kill_at = math.inf
         self._catch_signals()
@@ -121,6 +140,7 @@ class _Command:
 
     def _request_stop(self, number: int) -> None:
         self._stop_signal = self._stop_signal or number
+        self.interruption = number
 
     def _hang_up(self, number: int) -> None:
         """A script may give this signal a meaning of its own, such as to requeue its job."""
@@ -138,6 +158,7 @@ class _Command:
 
     def _forward_unless_typed(self, number: int) -> None:
         """A terminal sends Ctrl-C to the command too. A second one would break off its cleanup."""
+        self.interruption = number
         has_ended = self._process.returncode is not None  # torchrun's ranks have no terminal
         if has_ended or not _is_in_foreground():
             self._forward(number)
@@ -162,8 +183,33 @@ class _Command:
         status = self._process.wait()
         return status if status >= 0 else 128 - status
 
+    def may_be_mended(self, status: int) -> bool:
+        """Whether the command has failed, and neither a refusal nor a stop is the reason."""
+        folder = self._folder
+        if self.interruption or folder.has_reached("final") or folder.has_reached("stopped"):
+            return False
+        return status not in ENDED_ON_PURPOSE or (status == 0 and bool(folder.read_failure()))
+
+    async def pause(self, seconds: float) -> None:
+        """Wait after the command's end, but only until an ``interruption``."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and not self.interruption:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    def verdict(self, status: int) -> int:
+        """Return the exit status for a command that has ended with ``status``, or raise."""
+        if self._was_alone:
+            raise GradientMailError(ENDED_ALONE)
+        if failure := self._folder.read_failure():
+            raise TrainingIncomplete(failure)
+        if self._folder.has_reached("stopped"):  # a launcher exits with 1, whatever its workers do
+            return STOPPED_STATUS
+        if status == 0 and not self._folder.has_reached("joined"):
+            raise GradientMailError(NO_TRAINER)
+        return status
+
     def _trainers(self) -> set[int]:
-        return self._folder.living("alone" if self.was_alone else "joined")
+        return self._folder.living("alone" if self._was_alone else "joined")
 
     def _reap_orphans(self) -> None:
         """A container's first process inherits all orphans, which stay zombies until it waits."""
@@ -182,7 +228,7 @@ class _Command:
         if folder.has_reached("joined"):
             self._awaits_trainer = False
         elif is_alone:
-            self.was_alone = True
+            self._was_alone = True
             self._kill_at = time.monotonic() + KILL_SECONDS
             self._request_stop(signal.SIGTERM)
         elif is_stepping:
@@ -225,7 +271,8 @@ def _environment(folder: LaunchFolder) -> dict[str, str]:
     python_path = str(STARTUP)
     if os.environ.get("PYTHONPATH"):
         python_path += os.pathsep + os.environ["PYTHONPATH"]
-    return {**os.environ, "PYTHONPATH": python_path, VARIABLE: str(folder.path)}
+    variables = as_variables(folder.read_arguments())
+    return {**os.environ, **variables, "PYTHONPATH": python_path, VARIABLE: str(folder.path)}
 
 
 def _is_in_foreground() -> bool:

@@ -1,31 +1,25 @@
 """Makes the callback for any trainer under ``gradientmail run``, and records its start and end."""
 
-import os
 import signal
 import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
-from gradientmail import backend as backends
 from gradientmail.errors import GradientMailError, TrainingIncomplete
-from gradientmail.events import JobCaution
 from gradientmail.events.advice import NEW_RUN, advised
-from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import print_from
-from gradientmail.events.spelling import use_flags
 from gradientmail.features.departures.causes import STOPPED_STATUS
-from gradientmail.integrations.common.sweep import Sweep, Trial
-from gradientmail.integrations.launch.folder import LaunchFolder
-from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.redacting import KEY_VARIABLE
-from gradientmail.mailbox.urls import open_with_key
+from gradientmail.integrations.common.options import KeyedSweep
+from gradientmail.integrations.common.sweep import Trial
+from gradientmail.session.launch import Launch, note_joining
+from gradientmail.utils.launch_folder import LaunchFolder
 
 _trials: list[int] = []
 """The trials that this process has taken."""
 
 
-class _CommandSweep(Sweep):
+class _CommandSweep(KeyedSweep):
     """A sweep whose trials may be in several processes, one after the other.
 
     A process that dies in a trial is taken to start over, as under ``torchrun --max-restarts``.
@@ -40,14 +34,6 @@ class _CommandSweep(Sweep):
         with super().joining(trial):
             yield
 
-    def mailbox_at(self, address: str) -> Mailbox | str:
-        return _with_key(address)
-
-
-def _with_key(address: str) -> Mailbox | str:
-    customer_key = os.environ.get(KEY_VARIABLE)
-    return open_with_key(address, customer_key) if customer_key else address
-
 
 def use_terminal() -> None:
     """From now on, print this process's lines as the command line has asked."""
@@ -59,25 +45,15 @@ def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **mor
 
     The callback keeps the list ``stop_on``, which ``begin`` may still shorten.
     """
-    use_flags()
-    use_terminal()
-    arguments = LaunchFolder.inherited().read_arguments()
-    del arguments["level"]
-    arguments.pop("model_files", None)
-    if arguments.get("backend"):
-        arguments["backend"] = getattr(backends, arguments["backend"])()
-    if arguments.pop("sweep", False):
-        arguments["sweep"] = _CommandSweep(
-            arguments["mailbox"], LaunchFolder.inherited().read_trials()
-        )
-    else:
-        arguments["mailbox"] = _with_key(arguments["mailbox"])
-    return callback_class(**arguments, **more, stop_on=stop_on)
-
-
-def keeps_model_files() -> bool:
-    """Whether the run may keep the model's configuration and tokenizer."""
-    return LaunchFolder.inherited().read_arguments().get("model_files", True)
+    launch = Launch.inherited()
+    flags = launch.flags
+    mailbox, options = launch.applied(None, {}, is_sweep="sweep" in flags)
+    options["total_samples"] = None if "count" in flags else "trainer"
+    options["count"] = flags.get("count", "auto")
+    options["deal"] = flags.get("deal", True)
+    if "sweep" in flags:
+        options["sweep"] = _CommandSweep(mailbox, LaunchFolder.inherited().read_trials())
+    return callback_class(mailbox=mailbox, **options, **more, stop_on=stop_on)
 
 
 def stop_signals() -> list[int]:
@@ -90,6 +66,7 @@ def refuse_second() -> None:
     """Raise ``GradientMailError`` if the command has ended its only training already."""
     folder = LaunchFolder.inherited()
     if folder.has_reached("finished") and not folder.read_arguments().get("sweep"):
+        folder.mark("final")
         raise GradientMailError(
             "this command starts a second training job, whose model would be overwritten by the "
             "result of the first. To give each job a run of its own, start the command with "
@@ -103,27 +80,10 @@ def begin(stop_on: list[int] | None = None) -> None:
     If the script or its trainer handles SIGHUP by now, that signal is taken out of ``stop_on``.
     """
     refuse_second()
-    folder = LaunchFolder.inherited()
-    if folder.has_reached("stopped"):  # a launcher that restarts its workers would resume the run
-        sys.exit(STOPPED_STATUS)
     if stop_on and signal.SIGHUP in stop_on and callable(signal.getsignal(signal.SIGHUP)):
         stop_on.remove(signal.SIGHUP)
-        folder.mark("catches-hangup")
-    folder.mark("joined")
-
-
-def begin_with_own_callback() -> None:
-    """Record that a trainer joins by a callback that its script has added."""
-    use_terminal()
-    announce_in_process(
-        JobCaution(
-            subject="own callback",
-            detail="the trainer has its own GradientMailCallback, so the mailbox and the options "
-            "of gradientmail run have no effect",
-            advice="Remove the callback, or start the script without gradientmail run",
-        )
-    )
-    LaunchFolder.inherited().mark("joined")
+        LaunchFolder.inherited().mark("catches-hangup")
+    note_joining()
 
 
 def fail_later(failure: TrainingIncomplete) -> None:

@@ -21,7 +21,7 @@ class _AddedCallback(GradientMailCallback):
     """A ``GradientMailCallback`` that also tells ``gradientmail run`` of its start and end."""
 
     def __init__(self, *, stop_on: list[int], **arguments: Any) -> None:
-        super().__init__(stop_on=stop_on, model_files=trainings.keeps_model_files(), **arguments)
+        super().__init__(stop_on=stop_on, **arguments)
         self._stop_on = stop_on
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -63,11 +63,7 @@ def add_callback_early() -> None:
 def add_callback(callback_handler: Any) -> None:
     """Add the callback to a trainer that begins its training, unless the trainer has one."""
     callbacks = callback_handler.callbacks
-    if any(isinstance(callback, _AddedCallback) for callback in callbacks):
-        return  # the trainer tries again, as after running out of memory
-    if any(isinstance(callback, GradientMailCallback) for callback in callbacks):
-        trainings.begin_with_own_callback()
-    else:
+    if not any(isinstance(callback, GradientMailCallback) for callback in callbacks):
         callback_handler.add_callback(
             trainings.make_callback(_AddedCallback, trainings.stop_signals())
         )

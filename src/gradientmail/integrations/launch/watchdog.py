@@ -14,8 +14,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from gradientmail.integrations.launch import VARIABLE
-from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.utils.launch_folder import VARIABLE, LaunchFolder
 
 
 @contextmanager

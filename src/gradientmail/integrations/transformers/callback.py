@@ -33,6 +33,7 @@ from gradientmail.integrations.transformers.model_files import store_model_files
 from gradientmail.integrations.transformers.saved import Saved, ask
 from gradientmail.integrations.transformers.train_call import TrainCall, whole_job
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.session.launch import Launch, exit_unless_expected
 from gradientmail.session.session import Session
 from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.tracebacks import PlainRefusals
@@ -49,7 +50,8 @@ class GradientMailCallback(TrainerCallback):
     node leaves.
 
     Args:
-        mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
+        mailbox: a folder, ``s3://bucket/prefix``, or a store. Default: the address of
+            ``gradientmail run``.
         total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps that
             the creator's trainer would make alone. A number is in the unit of ``count``.
         count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"`` counts
@@ -64,7 +66,7 @@ class GradientMailCallback(TrainerCallback):
             ``gradientmail export``.
         manage_outputs: whether the loggers get the run's step and totals, nodes that share a
             folder keep each other's files intact, and only the main node pushes to the Hub.
-        options: passed to ``Session``.
+        options: passed to ``Session``, such as ``config`` or ``learner_id``.
 
     """
 
@@ -82,7 +84,7 @@ class GradientMailCallback(TrainerCallback):
 
     def __init__(
         self,
-        mailbox: Mailbox | str | Path,
+        mailbox: Mailbox | str | Path | None = None,
         *,
         total_samples: TotalSamples = None,
         count: Count = "auto",
@@ -103,7 +105,7 @@ class GradientMailCallback(TrainerCallback):
             sweep=sweep,
             manage_outputs=manage_outputs,
         )
-        self._stores_files = model_files
+        self._stores_files = Launch.inherited().choice("model_files", model_files, default=True)
         offer_checkpoints()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -258,6 +260,7 @@ class GradientMailCallback(TrainerCallback):
             training.end()
             if training.trainer_session.failure is not None:
                 raise training.trainer_session.failure
+            exit_unless_expected(self.stop_signal, self._arguments.session.get("stop_on", ()))
 
 
 @cache

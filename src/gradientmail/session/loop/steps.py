@@ -50,6 +50,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
             clock.skip_to(last)
         step = last if clock.run.is_ended else clock.position
         if clock.run.state.is_interrupted:
+            loop.lifecycle.exit_if_terminated()
             if not loop.lifecycle.has_block:  # otherwise the script may first save a checkpoint
                 loop.leave()
             return

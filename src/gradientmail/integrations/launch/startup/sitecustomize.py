@@ -22,7 +22,7 @@ TRAINER_MODULES = (
     "pytorch_lightning.trainer",
     "mlx_lm.tuner.trainer",
 )
-JOINING_MODULES = (*TRAINER_MODULES, "gradientmail.session.session")
+JOINING_MODULES = (*TRAINER_MODULES, "gradientmail")
 """A process that has imported none of these cannot join a run."""
 FIRST_STEPS = 5
 """So many steps show a training. Libraries make one or two to allocate an optimizer's state."""
@@ -34,6 +34,7 @@ class _TrainerFinder:
     def find_spec(self, name: str, path: Any = None, _target: Any = None) -> "ModuleSpec | None":
         if name in TRAINER_MODULES:
             _require_gradientmail()
+        if name in JOINING_MODULES:
             _mark_process("has-trainer")
         loader = {
             "transformers.trainer_callback": _TransformersLoader,

@@ -1,28 +1,30 @@
 """The private, temporary folder through which ``gradientmail run`` and its command talk.
 
-It holds the callback's arguments, and an empty file ``PID.STAGE`` for each stage that a process has
+It holds the command's flags, and an empty file ``PID.STAGE`` for each stage that a process has
 reached. A process locks its files for as long as it lives, so a reused id is never taken for it.
 """
 
-import fcntl
 import os
 import pickle
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from gradientmail.integrations.launch import VARIABLE
+VARIABLE = "GRADIENTMAIL_LAUNCH"
+"""The environment variable that holds the path of the folder."""
 
 type Stage = Literal[
     "started",  # Python has started
-    "has-trainer",  # it has imported a trainer
+    "has-trainer",  # it has imported a trainer, or this package
     "stepping",  # an optimizer has made its first steps
     "alone",  # it has gone on stepping, in a process that has imported nothing that could join
-    "joined",  # a trainer joins the run
+    "joined",  # a session joins the run
     "catches-hangup",  # the script has its own handler for SIGHUP
     "finished",  # the training has ended
     "preempted",  # a signal has ended it
     "stopped",  # ``gradientmail stop`` has ended it
+    "final",  # the node has ended in a way that another start would repeat, or undo
 ]
 
 
@@ -30,7 +32,7 @@ type Stage = Literal[
 class LaunchFolder:
     """The temporary folder that ``gradientmail run`` shares with the processes of its command.
 
-    It passes the callback's arguments to them, and they record in it how far they have come.
+    It passes the flags to them, and they record in it how far they have come.
     """
 
     path: Path
@@ -40,8 +42,14 @@ class LaunchFolder:
         """Return the folder of the ``gradientmail run`` that has started this process."""
         return cls(Path(os.environ[VARIABLE]))
 
+    @classmethod
+    def find(cls) -> Self | None:
+        """Like ``inherited``, but None if no ``gradientmail run`` is waiting for this process."""
+        path = os.environ.get(VARIABLE)
+        return cls(Path(path)) if path and Path(path).is_dir() else None
+
     def write_arguments(self, arguments: dict[str, Any]) -> None:
-        """Store the keyword arguments of ``GradientMailCallback``, and the lines' ``level``."""
+        """Store the flags that were given, by the names of their arguments in Python."""
         (self.path / "arguments").write_bytes(pickle.dumps(arguments))
 
     def read_arguments(self) -> dict[str, Any]:
@@ -71,6 +79,8 @@ class LaunchFolder:
 
     def mark(self, stage: Stage) -> None:
         """Record that this process has reached ``stage``."""
+        import fcntl  # importing this module needs no POSIX
+
         descriptor = os.open(self.path / f"{os.getpid()}.{stage}", os.O_WRONLY | os.O_CREAT)
         fcntl.lockf(descriptor, fcntl.LOCK_EX)  # closing the file would release the lock
 
@@ -83,7 +93,16 @@ class LaunchFolder:
         return {int(mark.stem) for mark in self.path.glob(f"*.{stage}") if _is_locked(mark)}
 
 
+def note(stage: Stage) -> None:
+    """Under ``gradientmail run``, record that this process has reached ``stage``."""
+    if folder := LaunchFolder.find():
+        with suppress(OSError):  # the disk may be full
+            folder.mark(stage)
+
+
 def _is_locked(mark: Path) -> bool:
+    import fcntl
+
     with mark.open("rb") as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
