@@ -79,6 +79,8 @@ def test_advice_gives_a_script_the_argument_and_the_command(monkeypatch):
     advice = spelling.as_user_writes("pass restart=True", "runs/a")
     assert "restart=True" in advice
     assert "gradientmail run runs/a --restart -- " in advice
+    advice = spelling.changes_as_user_writes(["code"], "runs/a", restart=True)
+    assert "gradientmail run runs/a --change code --restart -- " in advice
     spelling.use_flags()
     assert spelling.changes_as_user_writes(["code"], "runs/a") == "--change code"
     assert spelling.as_user_writes("pass restart=True", "runs/a") == "pass --restart"

@@ -57,10 +57,16 @@ def as_user_writes(advice: str, address: str = "") -> str:
     return advice.replace("restart=True", _with_command("restart=True", "--restart", address))
 
 
-def changes_as_user_writes(names: Collection[str], address: str = "") -> str:
-    """Spell the argument that states a change of these settings in the run at ``address``."""
+def changes_as_user_writes(
+    names: Collection[str], address: str = "", *, restart: bool = False
+) -> str:
+    """Spell what states a change of these settings, and any ``restart``, for the run there."""
+    argument = f"changes={json.dumps(list(names))}"
     flags = " ".join(f"--change {shlex.quote(name)}" for name in names)
-    return flags if _in_use else _with_command(f"changes={json.dumps(list(names))}", flags, address)
+    if restart:
+        argument += " and restart=True"
+        flags += " --restart"
+    return flags if _in_use else _with_command(argument, flags, address)
 
 
 def _with_command(argument: str, flags: str, address: str) -> str:
