@@ -4,6 +4,7 @@ import ast
 import re
 import shlex
 import shutil
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,7 @@ RUN = "My Drive/run's; echo $HOME"
 S3_OPTIONS = "region=auto&checksums=when_required&addressing=path&SSEKMSKeyId=a%26b"
 NAMES = "|".join(command.__name__.rpartition(".")[2] for command in COMMANDS) + "|list"
 COMMAND = re.compile(rf"gradientmail (?:{NAMES}) [<'].*")
+NODE = "import gradientmail as gm, numpy; gm.Session({'w': numpy.zeros(4, 'float32')}).close()"
 
 
 def session(total=10, weights=None):
@@ -54,12 +56,13 @@ def messages_with_advice():
         for _ in range(10):
             weights["w"] += 1
             node.step(samples=1)
+    shutil.copytree(RUN, "copy")
     name = node.learner_id
     messages = [
         refusal(),
         refusal(total=16),
         refusal(total=4),
-        str(Refusals(RUN, 10, is_finished=True).unread_data("x")),
+        str(Refusals(RUN, 10, is_finished=True, may_load=False).unread_data("x")),
         Problem("", command="stop", node=name).command_line(RUN),
         str(gm.events.TakenOut(learner=name)),
         str(gm.events.StopIgnored(steps=1, is_over=True)),
@@ -74,6 +77,13 @@ def messages_with_advice():
     return messages + events
 
 
+def undo():
+    """Remove a fork, and restore a run that was deleted."""
+    shutil.rmtree("new", ignore_errors=True)
+    if not Path(RUN).exists():
+        shutil.copytree("copy", RUN)
+
+
 def test_every_advised_call_runs():
     for message in messages_with_advice():
         calls = re.findall(r"gm\.\w+\(.*\)", message)
@@ -81,7 +91,7 @@ def test_every_advised_call_runs():
         for call in calls:
             filled = call.replace(THIS_RUN, "RUN").replace(NEW_RUN, "'new'")
             eval(filled, {"gm": gm, "RUN": RUN, "N": 16})
-            shutil.rmtree("new", ignore_errors=True)
+            undo()
 
 
 @pytest.mark.usefixtures("_in_shell")
@@ -98,9 +108,11 @@ def test_every_advised_command_runs(cli):
         assert commands, message
         for command in commands:
             line = command.replace(THIS_RUN, shlex.quote(RUN)).replace(NEW_RUN, "new")
+            line = re.sub(r"-- \.\.\.\).*", f"-- {shlex.join([sys.executable, '-c', NODE])}", line)
+            line += " --yes" if line.startswith("gradientmail delete") else ""
             ended = cli(line.replace("=N", "=16").removeprefix("gradientmail "))
             assert ended.status == 0, (line, ended.err)
-            shutil.rmtree("new", ignore_errors=True)
+            undo()
 
     sorted(Path(RUN, "rounds").iterdir())[1].write_text("damaged")
     (command,) = COMMAND.findall(cli(shlex.join(["report", RUN])).err)

@@ -99,7 +99,11 @@ def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | No
     """Why a program written against ``before`` might fail with ``now``; None if it would not."""
     in_order = before.get("in order", [])
     by_name = before.get("by name", [])
-    if now.get("in order", [])[: len(in_order)] != in_order:
+    first = now.get("in order", [])[: len(in_order)]
+    pairs = zip(in_order, first, strict=False)
+    # An argument that was required may have got a default.
+    kept = [old for old, new in pairs if old in (new, new.partition("=")[0])]
+    if kept != in_order:
         return "its arguments have another order or default"
     rest = [*now.get("in order", [])[len(in_order) :], *now.get("by name", [])]
     names = {argument.partition("=")[0] for argument in by_name}

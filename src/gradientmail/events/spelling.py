@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
 
+from gradientmail.events.shell import advised_in_shell
 from gradientmail.utils.cells import is_in_cell
 
 FLAGS = {
@@ -73,5 +74,4 @@ def _with_command(argument: str, flags: str, address: str) -> str:
     """Add the command that passes ``argument`` for one start. A notebook has no such command."""
     if is_in_cell():
         return argument
-    url = shlex.quote(address) if address else "<this run's address>"
-    return f"{argument} (or, without an edit: gradientmail run {url} {flags} -- ...)"
+    return f"{argument} (or, without an edit: {advised_in_shell('run', address)} {flags} -- ...)"

@@ -17,6 +17,7 @@ from urllib.parse import parse_qs
 from gradientmail import backend as backends
 from gradientmail.backend.base import Backend
 from gradientmail.errors import RunConfigMismatch
+from gradientmail.events.advice import advised
 from gradientmail.events.reporting import inform, print_from, shown_address
 from gradientmail.events.spelling import use_flags
 from gradientmail.features.admission.admission import LATE
@@ -124,8 +125,8 @@ class Launch:
         address = self.flags.get("mailbox")
         if address is None and own is None:
             raise TypeError(
-                "pass the run's address as mailbox, or start the script with: gradientmail run "
-                "<this run's address> -- ..."
+                "pass the run's address as mailbox, or start the script with: "
+                f"{advised('run')} -- ..."
             )
         if address is None:
             return own
