@@ -15,6 +15,7 @@ from tests.docs.pages import snippets
 from tests.evaluations import evaluations_in
 from tests.frameworks.keras_node import new_model
 from tests.frameworks.kit import NEVER, QUICK, X, Y, same
+from tests.launch.adopting import adopting
 
 import gradientmail as gm
 from gradientmail.integrations.keras import GradientMailCallback
@@ -304,6 +305,18 @@ def test_after_a_signal_the_checkpoint_comes_first_and_then_the_flush(hook):
     fit(model, preempt, callback, save, epochs=3, validation_data=(X, Y))
     assert [state["local_step"] for state in states] == [1 if "train" in hook else 5]
     assert (callback.stop_signal, validated) == (signal.SIGUSR1, [0])
+    assert same(trained(model), commit())
+    assert not same(trained(new_model()), commit())
+
+
+def test_gradientmail_run_gives_the_address_and_its_sigterm_ends_the_script(request):
+    adopting("run", request)()
+    model = new_model()
+    preempt = LambdaCallback(
+        on_train_batch_begin=lambda *_, **__: signal.raise_signal(signal.SIGTERM)
+    )
+    with pytest.raises(SystemExit, match="143"):
+        fit(model, preempt, GradientMailCallback(algorithm=NEVER, config={"width": 1}), epochs=3)
     assert same(trained(model), commit())
     assert not same(trained(new_model()), commit())
 
