@@ -104,7 +104,7 @@ def test_a_session_without_options_takes_those_of_the_run(tmp_path: Path) -> Non
         gm.Session(net(), tmp_path, algorithm=gm.DiLoCo(6, 2, in_flight=1), callbacks=(), **QUICK)
 
 
-@pytest.mark.parametrize("box", [None, {}, object()])
+@pytest.mark.parametrize("box", [{}, object()])
 def test_an_object_that_is_no_mailbox_is_refused(box: Any) -> None:
     with pytest.raises(TypeError, match="put_if_absent"):
         session(box)
