@@ -238,6 +238,21 @@ def test_one_node_pushes_and_only_the_final_model():
         assert same(load_file(path), final)
 
 
+@pytest.mark.parametrize("allow_unfinished", [False, True])
+def test_a_stopped_job_is_not_pushed(monkeypatch, allow_unfinished):
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 6:
+                gm.stop(RUN)
+
+    use_stand_in(monkeypatch, "a")
+    callback = node("a", allow_unfinished=allow_unfinished)
+    trainer = trainer_with(Stop(), callback, **PUSHING | {"max_steps": 5000})
+    trainer.train()
+    trainer.push_to_hub()
+    assert pushes() == []
+
+
 def test_without_manage_outputs_every_checkpoint_is_pushed(monkeypatch):
     use_stand_in(monkeypatch, "a")
     trainer_with(node("a", manage_outputs=False), **PUSHING | {"max_steps": 15}).train()

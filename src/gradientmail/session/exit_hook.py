@@ -32,6 +32,7 @@ class ExitHook:
     ) -> None:
         """With ``is_last``, a child of ``multiprocessing`` first flushes its queues."""
         self._call = call
+        self._is_last = is_last
         self._process_id = os.getpid()
         self._old_error = getattr(sys, "last_exc", None)
         is_child = multiprocessing.parent_process() is not None
@@ -49,16 +50,24 @@ class ExitHook:
     def _run(self) -> None:
         if os.getpid() != self._process_id:
             return
+        self.cancel()
         try:
             self._call(self._fatal_error())
         except SystemExit as request:
-            _set_exit_status(request.code if isinstance(request.code, int) else 1)
+            self._fail(request.code if isinstance(request.code, int) else 1)
         except KeyboardInterrupt:
-            _set_exit_status(SIGNAL_STATUS + signal.SIGINT, "KeyboardInterrupt\n")
+            self._fail(SIGNAL_STATUS + signal.SIGINT, "KeyboardInterrupt\n")
         except TrainingIncomplete as error:
-            _set_exit_status(1, "".join(traceback.format_exception_only(error)))
+            self._fail(1, "".join(traceback.format_exception_only(error)))
         except Exception:
-            _set_exit_status(1, traceback.format_exc())
+            self._fail(1, traceback.format_exc())
+
+    def _fail(self, status: int, message: str = "") -> None:
+        _write(message)
+        if self._is_last or multiprocessing.parent_process() is None:
+            _set_exit_status(status)
+        else:
+            Finalize(None, _set_exit_status, (status,), exitpriority=LAST_PRIORITY + 1)
 
     def _fatal_error(self) -> BaseException | None:
         """Return the exception that ends the program. One that a prompt has shown ends nothing."""
@@ -68,20 +77,30 @@ class ExitHook:
         return sys.exception() or (None if is_old else shown)
 
 
-def _set_exit_status(status: int, message: str = "") -> None:
-    """End the process with ``status``, once Python has run its other hooks and closed its files.
-
-    A child of ``multiprocessing`` would end by ``os._exit`` before then, so it exits now.
-    """
+def _write(message: str) -> None:
     for stream, text in ((sys.stdout, ""), (sys.stderr, message)):
         with suppress(Exception):  # it may be closed, or on a full disk
             stream.write(text)
             stream.flush()
+
+
+def _set_exit_status(status: int) -> None:
+    """End the process with ``status``, after its threads, its other hooks and its files.
+
+    A child of ``multiprocessing`` must call it from its last finalizer.
+    """
+    is_child = multiprocessing.parent_process() is not None
     is_shutting_down = not threading.main_thread().is_alive()
-    if is_shutting_down and multiprocessing.parent_process() is None:
+    if is_child and not is_shutting_down:  # before Python 3.12.4, it has no status yet
+        raise SystemExit(status)
+    # A forked child ends by ``os._exit`` right after this, so nothing is lost.
+    if is_shutting_down and (not is_child or multiprocessing.get_start_method() == "spawn"):
         with suppress(AttributeError, OSError):
             library = ctypes.CDLL(None)  # C's exit handlers run after the interpreter has ended
-            if library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(status), None) == 0:
+            register = library["__cxa_atexit"]
+            if register(library["_exit"], ctypes.c_void_p(status), None) == 0:
+                register(library["fflush"], None, None)  # the later one runs first
                 return
     logging.shutdown()
+    _write("")
     os._exit(status)

@@ -123,6 +123,7 @@ class Lifecycle:
         self._at_exit = at_exit
         self._close_loop = close_loop
         self._allow_unfinished = allow_unfinished
+        self.has_left_unfinished = False
         self._run_id: str | None = None
         """The run whose job decides the exit status: one that has a length, on its main rank."""
         self._worker: Worker | None = None
@@ -365,9 +366,10 @@ class Lifecycle:
 
         Call it after leaving. An error of the job or of the script has its own status instead.
         """
-        if self._run_id is None or self._allow_unfinished or self._failure is not None:
+        if self._run_id is None or self._failure is not None or self.worker.run_state.is_finished:
             return
-        if not (self.worker.run_state.is_finished or exit_status.of_run(self._run_id)):
+        self.has_left_unfinished = True
+        if not (self._allow_unfinished or exit_status.of_run(self._run_id)):
             exit_status.expect(self._run_id, status)
             launch_folder.note("stopped" if status == STOPPED_STATUS else "final")
             inform(f"the job is unfinished, so this process will exit with status {status}")

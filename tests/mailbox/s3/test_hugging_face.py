@@ -171,6 +171,19 @@ def test_the_gateways_s3_address_is_checked_too(gateway):
     train(advised)
 
 
+def test_so_is_a_gateway_that_only_the_clients_configuration_names(gateway, monkeypatch):
+    name = gateway.bucket(private=False).rpartition("/")[2]
+    server = gateway.environment["GRADIENTMAIL_HF_ENDPOINT"]
+    monkeypatch.setattr("gradientmail.mailbox.s3.hugging_face.GATEWAY", server)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"{server}/{hugging_face.USER}")
+    address = f"s3://{name}/run?region=us-east-1&addressing=path&checksums=when_required"
+    with pytest.raises(gm.MailboxRefused, match=f"{hugging_face.USER}/{name} is public"):
+        train(address)
+    train("run")
+    assert main(["fork", "run", address]) == 1
+    assert writes(gateway) == []
+
+
 @pytest.mark.parametrize("status", [403, 429, 500])
 def test_if_the_hub_does_not_tell_a_new_run_needs_that_word_too(gateway, status):
     gateway.api_status = status

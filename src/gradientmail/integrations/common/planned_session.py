@@ -111,6 +111,11 @@ class PlannedSession(Session):
         """After leaving, let the process exit with ``status`` unless the run is finished."""
         self._lifecycle.leave_unfinished(status)
 
+    @property
+    def has_left_unfinished(self) -> bool:
+        """Whether a stop, a signal or the trainer's own limit has come before the job's end."""
+        return self._lifecycle.has_left_unfinished
+
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once, without publishing. The model stays as it is."""
         self._lifecycle.abandon(error)

@@ -121,6 +121,8 @@ class TrainerSession:
         """The session's progress when the ranks last added up their samples."""
         self._commit: WeightSample | None = None
         """A sample of the model's weights right after ``close``."""
+        self.is_unfinished = False
+        """Whether the closed session has left a job that still needs training."""
         self.closed_at: int | None = None
         """The round of the last commit that ``close`` loaded."""
         self.found_ended = False
@@ -266,10 +268,7 @@ class TrainerSession:
         session = self.session
         if session is not None and session.algorithm.rate_factor is not None:
             scale_rates(
-                optimizer,
-                lambda: session.rate_factor,
-                undo,
-                lambda: session.momentum_power,
+                optimizer, lambda: session.rate_factor, undo, lambda: session.momentum_power
             )
 
     def _end_predecessor(self) -> None:
@@ -446,6 +445,7 @@ class TrainerSession:
         if session.holds_commit:
             self._commit = WeightSample(self._model)
             self.closed_at = session.rounds_seen
+        self.is_unfinished = self.failure is not None
         if self.failure is not None:
             return
         has_converged = has_converged and stopped_early and not session.stopping
@@ -460,6 +460,7 @@ class TrainerSession:
             fail_at_own_limit(session)
         elif is_out_of_time and not has_converged:
             session.leave_unfinished(UNFINISHED_STATUS)
+        self.is_unfinished = session.has_left_unfinished
 
     def abandon_without_steps(self) -> None:
         """Leave at once, since a checkpoint has left the trainer no steps to make."""

@@ -11,7 +11,7 @@ from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method, mute
 
-RULE = "only the main node pushes to the Hub, once it has left the run with the global weights"
+RULE = "only the main node pushes to the Hub, once it has the finished job's global weights"
 
 
 def tell_of_pushes(trainer: Any) -> None:
@@ -50,4 +50,5 @@ def push(
 def _may_push(trainer_session: TrainerSession) -> bool:
     """A preempted node may not, since its upload could end after that of its successor."""
     holds_commit = trainer_session.closed_at is not None
-    return holds_commit and not trainer_session.stop_signal and trainer_session.is_main
+    is_result = holds_commit and not (trainer_session.stop_signal or trainer_session.is_unfinished)
+    return is_result and trainer_session.is_main

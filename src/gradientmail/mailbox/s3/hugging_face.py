@@ -7,6 +7,7 @@ import json
 import os
 import re
 from dataclasses import replace
+from functools import partial
 from http.client import HTTPException
 from typing import Any, override
 from urllib.error import HTTPError
@@ -52,14 +53,12 @@ class HuggingFaceMailbox(S3Mailbox):
         """With ``public``, a new run may be readable by anyone. ``options`` go to ``S3Mailbox``."""
         if FORBIDDEN.search(prefix):
             raise ValueError("at Hugging Face, a name cannot hold a backslash or end with two dots")
-        stand_in = os.environ.get(ENDPOINT_VARIABLE, "").removesuffix("/")
         self._name = f"{namespace}/{bucket}"
-        self._hub = stand_in or HUB
         self._may_be_public = public
         super().__init__(
             bucket,
             prefix,
-            endpoint_url=f"{stand_in or GATEWAY}/{namespace}",
+            endpoint_url=f"{_stand_in() or GATEWAY}/{namespace}",
             region="us-east-1",
             addressing="path",
             request_checksums="when_required",
@@ -88,43 +87,59 @@ class HuggingFaceMailbox(S3Mailbox):
         def find_quota(is_read: bool) -> Quota:
             return plain.find_quota(is_read) or (DOWNLOADS if is_read else API_CALLS)
 
-        return replace(plain, find_quota=find_quota, check_new_run=self._check_private)
+        check = None if self._may_be_public else partial(_check_private, self._name, self.prefix)
+        return replace(plain, find_quota=find_quota, check_new_run=check)
 
-    def _check_private(self) -> None:
-        if self._may_be_public:
-            return
-        # The user may have written the gateway's s3:// address, which has no such option.
-        override = (
-            "If anyone may read the model, add ?public=true to the hf:// address, as in "
-            f"{self}?public=true"
+
+def check_gateway(endpoint: str, bucket: str, prefix: str) -> None:
+    """If an S3 client's ``endpoint`` is the gateway, raise ``MailboxRefused`` for a public bucket.
+
+    The namespace ends the endpoint, or else it stands in the bucket's place.
+    """
+    if f"{endpoint}/".startswith(f"{GATEWAY}/"):
+        path = f"{endpoint.removeprefix(GATEWAY).strip('/')}/{bucket}/{prefix}/".lstrip("/")
+        namespace, bucket, prefix = path.split("/", 2)
+        _check_private(f"{namespace}/{bucket}", prefix.strip("/"))
+
+
+def _check_private(name: str, prefix: str) -> None:
+    # The user may have written the gateway's s3:// address, which has no such option.
+    address = url_of(f"hf://buckets/{name}/", prefix, {"public": "true"})
+    override = (
+        f"If anyone may read the model, add ?public=true to the hf:// address, as in {address}"
+    )
+    try:
+        is_public = persist(partial(_is_public, name))
+    except MailboxUnavailable as error:
+        raise MailboxRefused(
+            f"cannot tell whether the bucket {name} is private, so no run is created in "
+            f"it: {error}. Try again later. {override}"
+        ) from None
+    if is_public:
+        raise MailboxRefused(
+            f"the bucket {name} is public, so anyone could download the run's model. "
+            f"Make it private at {HUB}/buckets/{name}, or with: hf buckets settings "
+            f"{name} --private. {override}"
         )
-        try:
-            is_public = persist(self._is_public)
-        except MailboxUnavailable as error:
-            raise MailboxRefused(
-                f"cannot tell whether the bucket {self._name} is private, so no run is created in "
-                f"it: {error}. Try again later. {override}"
-            ) from None
-        if is_public:
-            raise MailboxRefused(
-                f"the bucket {self._name} is public, so anyone could download the run's model. "
-                f"Make it private at {HUB}/buckets/{self._name}, or with: hf buckets settings "
-                f"{self._name} --private. {override}"
-            )
 
-    def _is_public(self) -> bool:
-        """Ask the Hub without credentials. To a stranger, it denies that a private one exists."""
-        url = f"{self._hub}/api/buckets/{self._name}"
-        try:
-            with urlopen(url, timeout=CONNECT_SECONDS) as answer:  # noqa: S310 - it is http(s)
-                return not json.load(answer)["private"]
-        except HTTPError as error:
-            error.close()
-            if error.code in (401, 404):
-                return False
-            raise MailboxUnavailable(f"{url} answers {error.code}") from None
-        except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
-            raise MailboxUnavailable(f"{url} gives no valid answer ({error})") from None
+
+def _is_public(name: str) -> bool:
+    """Ask the Hub without credentials. To a stranger, it denies that a private one exists."""
+    url = f"{_stand_in() or HUB}/api/buckets/{name}"
+    try:
+        with urlopen(url, timeout=CONNECT_SECONDS) as answer:  # noqa: S310 - it is http(s)
+            return not json.load(answer)["private"]
+    except HTTPError as error:
+        error.close()
+        if error.code in (401, 404):
+            return False
+        raise MailboxUnavailable(f"{url} answers {error.code}") from None
+    except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
+        raise MailboxUnavailable(f"{url} gives no valid answer ({error})") from None
+
+
+def _stand_in() -> str:
+    return os.environ.get(ENDPOINT_VARIABLE, "").removesuffix("/")
 
 
 def _find_keys() -> Keys:

@@ -112,7 +112,14 @@ class S3Mailbox:
         return StoreDescription(
             find_host=lambda: urlsplit(self._connected().endpoint).hostname or "",
             find_quota=lambda is_read: self._connected().quotas.get(is_read),  # noqa: PLW0108
+            check_new_run=self._check_new_run,
         )
+
+    def _check_new_run(self) -> None:
+        """The store has answered by now, so its endpoint is known, even if a profile names it."""
+        from gradientmail.mailbox.s3.hugging_face import check_gateway  # it imports this module
+
+        check_gateway(self._connected().endpoint, self.bucket, self.prefix)
 
     def __str__(self) -> str:
         """The mailbox's URL, with its options but not a customer key."""
