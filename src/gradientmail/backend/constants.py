@@ -32,11 +32,13 @@ class Constant(NamedTuple):
     """The elements at ``sample_indices`` as float64; NaN for those that another rank holds."""
     is_random: bool
     """Whether it looks as if it has just been initialized, so that each node may have its own."""
+    packing: str = ""
+    """For a tensor subclass, its name. The other fields then describe the tensor inside it."""
 
     @property
     def is_quantized(self) -> bool:
-        """Whether it is a parameter that holds codes."""
-        return self.is_parameter and not is_float(self.dtype)
+        """Whether it is a parameter that holds codes, or may need more than its values."""
+        return self.is_parameter and bool(self.packing or not is_float(self.dtype))
 
     @property
     def elements(self) -> int:

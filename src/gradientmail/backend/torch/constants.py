@@ -15,7 +15,8 @@ from gradientmail.backend.constants import (
 from gradientmail.backend.state import Values, dtype_name
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.samples import elements_of
-from gradientmail.backend.torch.shards import is_partitioned, local, piece_of
+from gradientmail.backend.torch.shards import is_partitioned, is_sharded, local, piece_of
+from gradientmail.backend.torch.subclasses import is_subclass, payload_of
 
 
 def constants_of(tensors: Mapping[str, Tensor], trained: Collection[Tensor]) -> dict[str, Constant]:
@@ -30,6 +31,7 @@ def constants_of(tensors: Mapping[str, Tensor], trained: Collection[Tensor]) -> 
     constants: dict[str, Constant] = {}
     for name, tensor in tensors.items():
         if not _is_readable(tensor):
+            constants |= _of_subclass(name, tensor)
             continue
         dtype = dtype_name(tensor.dtype)
         is_copy = tensor.shape in copied_shapes and _values_of(tensor) in originals
@@ -40,6 +42,21 @@ def constants_of(tensors: Mapping[str, Tensor], trained: Collection[Tensor]) -> 
             sample = _sample(name, tensor)
             constants[name] = Constant(tuple(tensor.shape), dtype, is_parameter, sample, is_random)
     return constants
+
+
+def _of_subclass(name: str, tensor: Tensor) -> dict[str, Constant]:
+    """Describe a parameter of a tensor subclass by the tensor inside it, unless it is sharded."""
+    with suppress(Exception):  # it may be lazy, or have nothing inside it
+        if isinstance(tensor, torch.nn.Parameter) and is_subclass(tensor):
+            inner = payload_of(tensor)
+            if _is_readable(inner) and not is_sharded(tensor):
+                shape = tuple(inner.shape)
+                sample = _sample(name, inner)
+                packing = type(tensor).__name__
+                return {
+                    name: Constant(shape, dtype_name(inner.dtype), True, sample, False, packing)
+                }
+    return {}
 
 
 def _is_readable(tensor: Tensor) -> bool:

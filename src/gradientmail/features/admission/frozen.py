@@ -56,7 +56,7 @@ class Row(NamedTuple):
 
     shape: str
     kind: str
-    """``float``, or the dtype of a tensor of codes."""
+    """``float``, or the dtype of a tensor of codes, with the subclass that has packed them."""
     roles: str
     """Words: ``base`` if the frozen parameters outweigh the trained ones; ``held`` by the run;
     ``random`` if it looks newly initialized."""
@@ -80,7 +80,9 @@ def describe_frozen(parameters: Parameters) -> Frozen:
         roles = ["base"] * is_base + ["held"] * (name in held) + ["random"] * constant.is_random
         row = Row(
             shape=str(list(constant.shape)),
-            kind=FLOAT if is_float(constant.dtype) else constant.dtype,
+            kind=FLOAT
+            if is_float(constant.dtype)
+            else f"{constant.dtype} {constant.packing}".strip(),
             roles=" ".join(roles),
             hashes=upgrade.hashes_of(fingerprints, name),
             sample=_encoded(constant),
