@@ -22,7 +22,8 @@ from gradientmail.integrations.lightning_trainer.data import (
 from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
 from gradientmail.integrations.lightning_trainer.loggers import LightningCurves
 from gradientmail.integrations.lightning_trainer.run_average import RunAverage, run_averages
-from gradientmail.session.loop.schedulers import RunSchedule, rate_of
+from gradientmail.session.loop.optimizer_settings import rate_of
+from gradientmail.session.loop.schedulers import RunSchedule
 from gradientmail.utils import child_processes, stop_signals
 
 

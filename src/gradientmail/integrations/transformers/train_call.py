@@ -31,7 +31,8 @@ from gradientmail.integrations.transformers.fractions import TransformersFractio
 from gradientmail.integrations.transformers.notebook_bars import NotebookBars
 from gradientmail.integrations.transformers.restorer import early_stopping_of, stoppers_of
 from gradientmail.session.loader_readers import open_shard
-from gradientmail.session.loop.schedulers import RunSchedule, can_follow, rate_of
+from gradientmail.session.loop.optimizer_settings import rate_of
+from gradientmail.session.loop.schedulers import RunSchedule, can_follow
 from gradientmail.session.session import Session, worker_of
 
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))

@@ -13,7 +13,8 @@ from gradientmail.backend.torch.samples import elements_of
 from gradientmail.events import LoopCaution
 from gradientmail.events.reporting import logger
 from gradientmail.session.loop import cautions
-from gradientmail.session.loop.rates import innermost, scale_rates
+from gradientmail.session.loop.optimizer_settings import stepping
+from gradientmail.session.loop.rates import scale_own_rates
 from gradientmail.utils.step_observer import StepObserver
 
 CONVINCING = 3
@@ -71,6 +72,10 @@ class ReplayDetector:
 class StepListener(Protocol):
     """What the hooks call in each step of an optimizer that the session was given."""
 
+    def is_training(self, optimizer: object) -> bool:
+        """Whether the step that begins is training. Otherwise the hooks leave it alone."""
+        ...
+
     def before_step(self, optimizer: object, is_repeated: bool) -> None:
         """The step ``is_repeated`` if the optimizer's last one was not counted yet."""
         ...
@@ -115,8 +120,10 @@ class OptimizerHooks:
         """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
         self.fired = 0
         """The number of steps of any optimizer so far."""
-        self.optimizers = [innermost(optimizer) for optimizer in optimizers]
-        self._given = {id(innermost(optimizer)) for optimizer in optimizers}
+        self.optimizers = stepping(optimizers)
+        self._given = set(map(id, self.optimizers))
+        self._is_training = True
+        """The listener's answer for the latest step."""
         self._parameters = set(map(id, model.parameters()))
         self._replays = ReplayDetector(trained_by(self.optimizers))
         self._has_fired = False
@@ -129,13 +136,17 @@ class OptimizerHooks:
         self._warn = warn
         self._reported_samples: int | None = None
         self._listener = listener
-        self._factor = torch.compiler.disable(listener.rate_factor)
-        self._power = torch.compiler.disable(listener.momentum_power)
+        self._factor = torch.compiler.disable(
+            lambda: listener.rate_factor() if self._is_training else 1.0
+        )
+        self._power = torch.compiler.disable(
+            lambda: listener.momentum_power() if self._is_training else 1.0
+        )
         self._unscale: dict[int, Callable[[], None]] = {}
         self._observer = StepObserver(before=self._before, after=self._after)
         with ExitStack() as undo:
             undo.callback(self._observer.remove)
-            for optimizer in map(innermost, optimizers):
+            for optimizer in self.optimizers:
                 self._register(optimizer, undo)
             self._undo = undo.pop_all()
 
@@ -147,7 +158,9 @@ class OptimizerHooks:
             earlier.remove()
         try:  # in this order, ``_before`` sees the script's own settings
             self._observer.hook(optimizer)
-            self._unscale[id(optimizer)] = scale_rates(optimizer, self._factor, undo, self._power)
+            self._unscale[id(optimizer)] = scale_own_rates(
+                optimizer, self._factor, undo, self._power
+            )
         except AttributeError:
             raise TypeError(
                 "optimizer must be a torch.optim.Optimizer that supports step hooks, or a list of "
@@ -159,11 +172,15 @@ class OptimizerHooks:
 
     def _before(self, optimizer: object) -> None:
         if id(optimizer) in self._given:
-            self._listener.before_step(optimizer, id(optimizer) in self.stepped)
+            self._is_training = self._listener.is_training(optimizer)
+            if self._is_training:
+                self._listener.before_step(optimizer, id(optimizer) in self.stepped)
 
     def _after(self, optimizer: object) -> None:
         if id(optimizer) not in self._given:
             self._after_unknown(optimizer)
+            return
+        if not self._is_training:
             return
         self._unscale[id(optimizer)]()
         self.stepped.add(id(optimizer))

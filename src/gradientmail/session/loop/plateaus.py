@@ -4,7 +4,7 @@ import math
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.session.loop.schedulers import rate_of
+from gradientmail.session.loop.optimizer_settings import rate_of, read_rate
 
 
 class Plateaus:
@@ -38,7 +38,7 @@ class Plateaus:
         """Lower the rates to the run's, once the other schedulers are placed."""
         if not self._run_rate:
             return
-        own = self._rate()
+        own = float(read_rate(self._schedulers[0].optimizer)) if self._schedulers else 0.0
         factor = self._run_rate / own if own > self._run_rate else 1.0
         self._run_rate = 0.0
         for scheduler in self._schedulers[:1] if factor < 1 else ():

@@ -4,21 +4,26 @@ Such a rate is right on one node. On several, it follows only the node's own sha
 unless the script computes it from the run's step. A script states that with ``manual_lr=True``.
 """
 
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch.optim.lr_scheduler import SequentialLR
 from torch.optim.swa_utils import SWALR
 
+from gradientmail.backend.torch.cuda import Reading, is_capturing
 from gradientmail.events import LoopCaution
 from gradientmail.session.loop import cautions
+from gradientmail.session.loop.optimizer_settings import read_rate
 from gradientmail.session.loop.script_schedulers import Schedulers
 
 
 class RateWatch:
     """Warns if the learning rate follows a scheduler or a step counter unknown to the session.
 
-    It compares the rate of each optimizer's first parameter group from one step to the next.
+    It compares the rate of each optimizer's first parameter group from one step to the next. A
+    rate on a GPU is compared once it has arrived, so that no step waits for it.
     """
 
     def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution, bool], None]) -> None:
@@ -30,6 +35,7 @@ class RateWatch:
         self._stepped_in_pass = set[int]()
         self._changed_by_hand = set[int]()
         """The optimizers whose rate the script has set before their last step."""
+        self._waiting = deque[tuple[float | Reading, Callable[[float], None]]]()
 
     def begin_pass(self) -> None:
         """Note that a new epoch begins."""
@@ -40,12 +46,19 @@ class RateWatch:
         key = id(optimizer)
         if _has_unknown_swa(optimizer, self._schedulers.all):  # its turn may be hours away
             self._warn(cautions.UNKNOWN_SWA, True)
-        rate = _rate_of(optimizer)
-        positions = self._schedulers.positions()
-        last_rate, last_positions = self._last.get(key, (rate, positions))
-        self._last[key] = rate, positions
         is_within_pass = key in self._stepped_in_pass
         self._stepped_in_pass.add(key)
+        positions = self._schedulers.positions()
+        self._with_rate(
+            optimizer, partial(self._compare, optimizer, positions, is_within_pass, is_idle)
+        )
+
+    def _compare(
+        self, optimizer: Any, positions: list[int], is_within_pass: bool, is_idle: bool, rate: float
+    ) -> None:
+        key = id(optimizer)
+        last_rate, last_positions = self._last.get(key, (rate, positions))
+        self._last[key] = rate, positions
         was_changed = key in self._changed_by_hand
         self._changed_by_hand.discard(key)
         if rate == last_rate or is_idle:
@@ -59,14 +72,23 @@ class RateWatch:
 
     def after_step(self, optimizer: Any) -> None:
         """Note the rate again, since the optimizer may adapt it, or update twice in a step."""
-        if id(optimizer) in self._last:
-            self._last[id(optimizer)] = _rate_of(optimizer), self._schedulers.positions()
+        self._with_rate(optimizer, partial(self._note, id(optimizer), self._schedulers.positions()))
 
+    def _note(self, key: int, positions: list[int], rate: float) -> None:
+        if key in self._last:
+            self._last[key] = rate, positions
 
-def _rate_of(optimizer: Any) -> float | None:
-    """Return the learning rate, unless it is a tensor: reading that would wait for its device."""
-    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
-    return rate if isinstance(rate, (float, int)) else None
+    def _with_rate(self, optimizer: Any, use: Callable[[float], None]) -> None:
+        """Call ``use`` with the present rate, after the calls that have been asked for before."""
+        if is_capturing():  # nothing can be read, and the step does not run
+            return
+        self._waiting.append((read_rate(optimizer), use))
+        while self._waiting:
+            rate, use = self._waiting[0]
+            if isinstance(rate, Reading) and not rate.is_ready():
+                break
+            self._waiting.popleft()
+            use(float(rate))
 
 
 def _has_unknown_swa(optimizer: Any, schedulers: list[Any]) -> bool:

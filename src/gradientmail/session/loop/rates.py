@@ -15,9 +15,17 @@ from weakref import WeakValueDictionary
 from torch.optim import Optimizer
 
 from gradientmail.features.options.auto import OptimizerKind
+from gradientmail.session.loop.optimizer_settings import (
+    Group,
+    as_numbers,
+    has_hooks,
+    has_modes,
+    parameters_in,
+    parts_of,
+    stepping,
+)
 
 type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
-type Group = dict[str, Any]
 
 SGD_KEY = "dampening"
 RMSPROP_KEY = "centered"
@@ -33,19 +41,12 @@ LARGEST_SPARED_POWER = 4
 """If Muon or Lion kept more of their momentum than this, it would lag far behind the model."""
 
 
-def innermost(optimizer: Any) -> Any:
-    """Return the underlying optimizer, without the wrappers of Accelerate or DeepSpeed."""
-    while (inner := getattr(optimizer, "optimizer", optimizer)) is not optimizer:
-        optimizer = inner
-    return optimizer
-
-
 def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
     """Return the kind of a script's optimizers; None if one has a momentum that cannot change."""
-    inner = [innermost(optimizer) for optimizer in optimizers]
-    if not inner or not all(map(_has_hooks, inner)) or any(map(_has_modes, inner)):
+    inner = stepping(optimizers)
+    if not inner or not all(map(has_hooks, inner)) or any(map(has_modes, inner)):
         return None
-    groups = [group for optimizer in inner for group in optimizer.param_groups]
+    groups = [as_numbers(group) for optimizer in inner for group in optimizer.param_groups]
     if any(map(_has_unknown_momentum, groups)):
         return None
     if any(map(_is_high_rate_sgd, groups)):
@@ -61,17 +62,26 @@ def scale_rates(
     factor: Callable[[], float],
     undo: ExitStack,
     power: Callable[[], float] | None = None,
-) -> Callable[[], None]:
+) -> None:
     """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes.
 
     The momentum is raised to the present ``power``, which by default is the factor's square.
+    """
+    power = power or (lambda: max(factor(), 1.0) ** 2)
+    for each in stepping([optimizer]):
+        scale_own_rates(each, factor, undo, power)
+
+
+def scale_own_rates(
+    optimizer: Any, factor: Callable[[], float], undo: ExitStack, power: Callable[[], float]
+) -> Callable[[], None]:
+    """Like ``scale_rates``, for one of the ``stepping`` optimizers.
+
     Returns a function that puts the script's values back, for a hook that runs before these do.
     """
-    optimizer = innermost(optimizer)  # the wrappers call no hooks
-    power = power or (lambda: max(factor(), 1.0) ** 2)
     scaling = _Scaling(optimizer, factor, power)
     undo.callback(scaling.restore)  # a step may have raised
-    if _has_hooks(optimizer):
+    if has_hooks(optimizer):
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
         saving = optimizer.register_state_dict_post_hook(scaling.with_own_values, prepend=True)
@@ -79,29 +89,11 @@ def scale_rates(
     return scaling.restore
 
 
-def _ignore(*arguments: object) -> None:
-    """A step hook that does nothing."""
-
-
-def _has_hooks(optimizer: Any) -> bool:
-    """Whether it takes step hooks. A wrapper that skips ``Optimizer.__init__`` does not."""
-    try:
-        optimizer.register_step_post_hook(_ignore).remove()
-    except AttributeError:
-        return False
-    return True
-
-
-def _has_modes(optimizer: Any) -> bool:
-    """Whether it is schedule-free. It then needs a fixed momentum to convert its weights."""
-    return hasattr(optimizer, "eval")
-
-
 def _is_high_rate_sgd(group: Group) -> bool:
     if SGD_KEY not in group:
         return False
     # A scheduler may have lowered ``lr`` for its warmup already.
-    peak = max(float(group.get(name) or 0) for name in ("lr", "initial_lr", "max_lr"))
+    peak = max(group.get(name) or 0 for name in ("lr", "initial_lr", "max_lr"))
     return peak > HIGH_SGD_RATE * (1 - group.get("momentum", 0))
 
 
@@ -169,10 +161,18 @@ class _Scaling:
         power: Callable[[], float],
     ) -> None:
         self._optimizer = optimizer
-        self._has_modes = _has_modes(optimizer)
+        self._has_modes = has_modes(optimizer)
         self._factor = factor
         self._power = power
         self._replaced: list[_Replaced] = []
+        of_parts = parameters_in(
+            group for part in parts_of(optimizer) for group in part.param_groups
+        )
+        groups = enumerate(optimizer.param_groups if of_parts else ())
+        self._left_to_parts = {
+            index for index, group in groups if of_parts & parameters_in([group])
+        }
+        """The groups that an optimizer inside this one trains, which is scaled itself."""
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """Scale the learning rates. With a closure, do so only after it has run.
@@ -207,8 +207,8 @@ class _Scaling:
         power = 1.0 if self._has_modes else self._power()
         if factor == power == 1:
             return
-        for group in self._optimizer.param_groups:
-            if id(group) in _replaced:
+        for index, group in enumerate(self._optimizer.param_groups):
+            if id(group) in _replaced or index in self._left_to_parts:
                 continue
             changes: Group = {}
             length = 1.0

@@ -47,11 +47,6 @@ def move_to(scheduler: Any, target: int, advance: Callable[[], object]) -> None:
             advance()
 
 
-def rate_of(optimizer: Any) -> float:
-    """Return the learning rate of the first parameter group, or 0 if it has none."""
-    return float(optimizer.param_groups[0].get("lr") or 0.0) if optimizer.param_groups else 0.0
-
-
 @dataclass
 class RunSchedule:
     """Wraps a trainer's learning-rate scheduler, so that it follows the run's progress.

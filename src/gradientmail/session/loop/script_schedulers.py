@@ -14,9 +14,9 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 
 from gradientmail.features.job.fields import LoopState
 from gradientmail.session.loop.courses import Course, Courses
+from gradientmail.session.loop.optimizer_settings import stepping
 from gradientmail.session.loop.placer import Placer
 from gradientmail.session.loop.plateaus import Plateaus
-from gradientmail.session.loop.rates import innermost
 from gradientmail.session.loop.schedulers import move_to, position_of
 
 
@@ -52,7 +52,7 @@ class Schedulers:
         counting = [each for each in found if position_of(each) is not None]
         self.has_foreign = len(plateaus) + len(counting) < len(found)
         """Whether one cannot be placed, so that only the script can set its rate."""
-        self.steered = {id(innermost(scheduler.optimizer)) for scheduler in found}
+        self.steered = set(map(id, stepping(scheduler.optimizer for scheduler in found)))
         """The ``id`` of each optimizer that has one of the schedulers."""
         self.courses = Courses(len(counting))
         self._courses_in_epoch: list[Course] = []
@@ -94,7 +94,7 @@ class Schedulers:
         self._courses_in_epoch.append(Course.of_each_unit(position_of(scheduler)))
         self._placer = Placer([*self._placer.schedulers, scheduler])
         self._before.append(position_of(scheduler))
-        self.steered.add(id(innermost(scheduler.optimizer)))
+        self.steered.update(map(id, stepping([scheduler.optimizer])))
 
     def catch_up_in_epoch(self, now: Moment) -> None:
         """Give the epoch's schedulers the skipped calls, since later epochs keep their rate."""

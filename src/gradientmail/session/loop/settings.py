@@ -5,14 +5,14 @@ import sys
 from functools import partial
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 from gradientmail.backend.torch.shards import whole_shape
 from gradientmail.features.admission.jobs import Settings
 from gradientmail.features.admission.settings import KERNEL_OPTIONS, declared_by, settings_of
 from gradientmail.features.sharding.contents import digest
-from gradientmail.session.loop.rates import innermost
+from gradientmail.session.loop.optimizer_settings import as_numbers, rate_of, stepping
 from gradientmail.utils.project_sources import is_from_library
 
 SCHEDULER_MAY_DIFFER = ("last_epoch", "verbose", "noise_seed")
@@ -31,16 +31,18 @@ ADAPTER_MAY_DIFFER = (
 def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
     """Return the script's settings. Unless ``is_fresh``, omit those that training may change."""
     found: Settings = {}
-    for number, optimizer in enumerate(map(innermost, optimizers)):
+    for number, optimizer in enumerate(stepping(optimizers)):
         name = f"optimizer.{number}"
         found[name] = type(optimizer).__name__
-        defaults = dict(getattr(optimizer, "defaults", {}))
-        for group in optimizer.param_groups[:1]:
-            # The script has passed the rate of a checkpoint, which also holds the original one.
-            if _rate(group.get("lr")) == _rate(defaults.get("lr")) and "initial_lr" in group:
-                defaults["lr"] = group["initial_lr"]
+        defaults = as_numbers(getattr(optimizer, "defaults", {}))
+        groups = list(map(as_numbers, optimizer.param_groups))
+        if groups and "initial_lr" in groups[0]:
+            # The default may be a checkpoint's rate, or a tensor that a scheduler has written into.
+            is_tensor = isinstance(getattr(optimizer, "defaults", {}).get("lr"), Tensor)
+            if is_tensor or groups[0].get("lr") == defaults.get("lr"):
+                defaults["lr"] = groups[0]["initial_lr"]
         found |= _of_optimizer(name, optimizer, defaults)
-        for index, group in enumerate(optimizer.param_groups):
+        for index, group in enumerate(groups):
             values = dict(group) if is_fresh else {}
             if "initial_lr" in group:
                 values["lr"] = group["initial_lr"]
@@ -67,8 +69,8 @@ def lasting_settings(optimizers: list[Any]) -> Settings:
 def settings_in_use(optimizers: list[Any]) -> Settings:
     """Return the values in each optimizer's first group, under the names of its defaults."""
     found: Settings = {}
-    for number, optimizer in enumerate(map(innermost, optimizers)):
-        for group in optimizer.param_groups[:1]:
+    for number, optimizer in enumerate(stepping(optimizers)):
+        for group in map(as_numbers, optimizer.param_groups[:1]):
             values = {**group, "lr": group.get("initial_lr", group.get("lr"))}
             found |= _of_optimizer(f"optimizer.{number}", optimizer, values)
     return found
@@ -76,12 +78,7 @@ def settings_in_use(optimizers: list[Any]) -> Settings:
 
 def first_rates(optimizers: list[Any]) -> list[float]:
     """Return the learning rate of each optimizer's first group."""
-    return [_rate(group.get("lr")) for each in optimizers for group in each.param_groups[:1]]
-
-
-def _rate(value: object) -> float:
-    """A rate in a tensor is not read, since that would wait for its device."""
-    return value if isinstance(value, float) else 0.0
+    return list(map(rate_of, optimizers))
 
 
 def schedule_settings(schedulers: list[Any], topic: str = "scheduler") -> Settings:
