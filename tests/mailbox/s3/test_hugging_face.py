@@ -91,7 +91,7 @@ def test_the_advice_at_a_finished_run_reaches_the_store(gateway, is_preset):
     with pytest.raises(gm.RunConfigMismatch) as refusal:
         train(address, total_samples=3)
     new = address.replace("/run?", "/new?") if "?" in address else f"{address}-new"
-    export, fork, _ = re.findall(r"gm\.\w+\(.*\)", str(refusal.value))
+    export, fork, *_ = re.findall(r"gm\.\w+\(.*\)", str(refusal.value))
     assert eval(export).exists()
     assert eval(fork.replace("<a new address>", repr(new))) == new
 

@@ -61,6 +61,7 @@ def problems_of(status: Status, now: float) -> list[Problem]:
         *_damage(status),
         *_old_buffers(status),
         *_failures(status),
+        *_several_versions(status),
         *(Problem(text, is_notice=True) for text in conditions_of(status.speedup)),
     ]
     if status.is_finished:
@@ -74,6 +75,13 @@ def problems_of(status: Status, now: float) -> list[Problem]:
         *_divergence(status),
         *_same_direction(status),
     ]
+
+
+def _several_versions(status: Status) -> Iterator[Problem]:
+    if edited := status.job and status.job.edited:
+        names = ["the script" if module == "__main__" else module for module in edited]
+        text = f"The run has accepted code with several versions of {shown_names(names)}"
+        yield Problem(text, is_notice=True)
 
 
 def _failures(status: Status) -> Iterator[Problem]:

@@ -38,18 +38,17 @@ class Refusals:
             lines.append("Load the same frozen weights on all nodes, or create them with one seed.")
         if "config" in parts:
             lines.append("Keep what differs between machines out of config=.")
-        argument = changes_as_user_writes(dict.fromkeys(each.short_name for each in found))
+        names = dict.fromkeys(each.short_name for each in found)
+        restart = self.is_finished and not self.may_load
+        argument = changes_as_user_writes(names, self.address, restart=restart)
         if not self.is_finished and "length" in parts:
             lines.append("To continue the run, use its values: its length is fixed.")
         elif not self.is_finished:
             lines.append(f"To continue the run as this node has it, pass {argument}.")
         elif parts <= {"frozen", "code"}:
-            restart = "" if self.may_load else as_user_writes(" and restart=True")
-            lines.append(
-                f"To load the finished run's model all the same, pass {argument}{restart}."
-            )
+            lines.append(f"To load the finished run's model all the same, pass {argument}.")
         if "frozen" in parts:
-            seed = changes_as_user_writes(["seed"])
+            seed = changes_as_user_writes(["seed"], self.address, restart=restart)
             lines.append(
                 f"If the script draws those weights at random, pass {seed} to load the run's."
             )
@@ -62,14 +61,14 @@ class Refusals:
         """The run is finished or has stopped early, and the node has not seen it unfinished."""
         state = "is finished" if self.is_finished else "has stopped early"
         go_on = as_user_writes("To train on, raise the patience, or pass resume=False.")
-        restart = as_user_writes("restart=True")
+        restart = as_user_writes("restart=True", self.address)
         return self._error(
             f"{state}, so this script would train nothing, and get the old model.",
-            self._start_over(),
             f"To get the run's model: {advised('export', self.address, 'model.safetensors')}",
             self._fork_advice() if self.is_finished else go_on,
             f"If this is a late or restarted node of the same job, pass {restart}. It then loads "
             "the final model.",
+            self._start_over(),
         )
 
     def unread_data(self, name: str) -> RunConfigMismatch:
