@@ -6,9 +6,12 @@ optimizer, wrap your loader with ``session.shard``, and loop over ``session.epoc
 frameworks, call ``session.step(samples=...)`` after every optimizer step.
 """
 
+import time as _time
+
 from lazy_loader import attach_stub
 
-from gradientmail.utils import import_time as _import_time  # noqa: F401 (it notes the time)
+_IMPORTED_AT = _time.time()
+"""A source file that is newer than this may differ from the module that the script has imported."""
 
 _import_name, __dir__, _names = attach_stub(__name__, __file__)
 # A star import must not replace a script's own ``mailbox`` or ``backend`` by a subpackage.

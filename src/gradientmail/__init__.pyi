@@ -54,3 +54,5 @@ from .session.session import Session as Session
 from .utils.child_processes import spawn_context as spawn_context
 
 __version__: str
+
+_IMPORTED_AT: float

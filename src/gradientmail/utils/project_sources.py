@@ -12,9 +12,9 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import NamedTuple
 
+from gradientmail import _IMPORTED_AT
 from gradientmail.utils.cells import is_in_cell
 from gradientmail.utils.code_digests import code_digest
-from gradientmail.utils.import_time import IMPORTED_AT
 
 ROOT_MARKERS = ("pyproject.toml", "setup.py", ".git")
 _PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
@@ -85,7 +85,7 @@ def _may_be_overwritten(file: Path, written_at: float) -> bool:
     with suppress(OSError):
         if Path(cache_from_source(str(file))).stat().st_mtime >= written_at:
             return False
-    return IMPORTED_AT < written_at <= time.time()
+    return _IMPORTED_AT < written_at <= time.time()
 
 
 def is_from_library(definition: object) -> bool:
