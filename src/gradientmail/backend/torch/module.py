@@ -20,6 +20,7 @@ from gradientmail.backend.constants import Constant
 from gradientmail.backend.fingerprints import ALIAS
 from gradientmail.backend.state import Checksum, State, Values
 from gradientmail.backend.torch.constants import constants_of
+from gradientmail.backend.torch.discarded import DiscardedWeights
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
@@ -67,6 +68,7 @@ class ModuleParameters(TorchParameters):
             [one for one in places(model, "buffer") if can_exchange(one.tensor)]
         )
         self._optimizers = Optimizers()
+        self._discarded = DiscardedWeights([])
         self._mergeable = [
             module
             for _, _, module in modules(model)
@@ -88,6 +90,8 @@ class ModuleParameters(TorchParameters):
     def add_optimizers(self, optimizers: Sequence[Any], *, follows_copies: bool) -> None:
         self._optimizers = Optimizers(self._parameters.values(), follows_copies=follows_copies)
         self._optimizers.watch(optimizers)
+        # Second, so that it sees an optimizer's copies only once they have followed the weights.
+        self._discarded = DiscardedWeights([*self._parameters.values()] if follows_copies else [])
         self.defaults |= {name for name, one in self._outside().items() if can_exchange(one)}
 
     def _outside(self) -> dict[str, Tensor]:
@@ -156,6 +160,7 @@ class ModuleParameters(TorchParameters):
             if tensors:
                 stack.enter_context(self._optimizers.following(map(self._whole, tensors)))
             yield
+        self._discarded.note_load()
 
     @override
     def reset_optimizers(self) -> bool:
@@ -252,6 +257,11 @@ class ModuleParameters(TorchParameters):
             self._check_buffers()
             self._remember_structure()
 
+    @override
+    def check_step(self) -> None:
+        """Raise ``ValueError`` if the step has undone the weights that joining has loaded."""
+        self._discarded.check_step()
+
     def _remember_structure(self) -> None:
         """Note the modules' tables, so that a snapshot need not walk an unchanged model."""
         found = [module for _, _, module in modules(self._model)]
@@ -304,6 +314,7 @@ class ModuleParameters(TorchParameters):
         self._trained = dict[str, Place]()
         self._averageable = dict[str, Place]()
         self._optimizers = Optimizers()
+        self._discarded = DiscardedWeights([])
         self._mergeable = list[Any]()
         self._remember_structure()
 
