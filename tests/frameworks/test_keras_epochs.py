@@ -104,9 +104,11 @@ def test_class_weights_and_steps_per_epoch_keep_their_meaning():
     assert np.array_equal(model.trainable_weights[-1].numpy(), before)
 
 
-def test_a_data_set_of_tensorflow_is_sharded_too():
+@pytest.mark.parametrize("buffer", [1, len(X)], ids=["in order", "shuffled without a seed"])
+@pytest.mark.each_value
+def test_a_data_set_of_tensorflow_goes_on_after_a_restart(buffer):
     tf = pytest.importorskip("tensorflow")
-    batches = tf.data.Dataset.from_tensor_slices((X, Y)).batch(len(X) // BATCHES)
+    batches = tf.data.Dataset.from_tensor_slices((X, Y)).shuffle(buffer).batch(len(X) // BATCHES)
     fit(stop_after(BATCHES + 5), data=(batches,), epochs=3)
     assert fit(data=(batches,), epochs=3).epoch == [1, 2]
     assert is_finished("run")

@@ -16,6 +16,7 @@ from gradientmail.features.sharding.generators import shift_global_seeds
 from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions, undealt_pairing
 from gradientmail.features.sharding.loaders import shard_for, until_stopping
 from gradientmail.features.sharding.pairs import Pairing
+from gradientmail.features.sharding.random_streams import StreamHistory
 from gradientmail.features.sharding.reader import Reader
 from gradientmail.session.job.job_worker import check_statement
 from gradientmail.session.worker import Worker
@@ -29,6 +30,7 @@ EMPTY_EPOCH = LoopCaution(
 )
 
 _neighbors = WeakKeyDictionary[Worker, list[Assignments]]()
+_histories = WeakKeyDictionary[Worker, StreamHistory]()
 
 
 def open_shard(
@@ -46,6 +48,7 @@ def open_shard(
         has_run_ended=lambda: _has_run_ended(worker),
         emit=worker.emit,
         neighbors=_neighbors.setdefault(worker, []),
+        history=_histories.setdefault(worker, StreamHistory()),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
         is_too_late=run_state.is_finished,

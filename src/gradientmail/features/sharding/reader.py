@@ -33,6 +33,7 @@ from gradientmail.features.sharding.pairs import (
     obstacle,
     seem_unrelated,
 )
+from gradientmail.features.sharding.random_streams import StreamHistory
 from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor
 from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.utils.open_sessions import RankBroadcast
@@ -56,6 +57,7 @@ class Reader:
     emit: Callback
     neighbors: list[Assignments]
     """The assignments that the session's loops have opened."""
+    history: StreamHistory
     is_trainer: bool = False
     """Whether a trainer reads the loader. A trainer restores its position in an epoch itself."""
     accumulation: int = 1

@@ -3,13 +3,17 @@
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import LoopCaution
+from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.features.sharding import samplers
 from gradientmail.features.sharding.assignments import Bookmark, numbered_as
+from gradientmail.features.sharding.catalog_match import is_same_data
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.example_values import read_example
 from gradientmail.features.sharding.generators import RandomScope, generators_of, global_generators
@@ -18,8 +22,9 @@ from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOption
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
 from gradientmail.features.sharding.parts import length_of, parts_of
 from gradientmail.features.sharding.passes import END, Passes
+from gradientmail.features.sharding.random_streams import RandomTest
 from gradientmail.features.sharding.reader import Reader
-from gradientmail.features.sharding.recognizer import CursorQuery
+from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor
 from gradientmail.features.sharding.set_epoch import set_stream_epoch
 from gradientmail.features.sharding.stream_start import StreamShape
 
@@ -27,13 +32,18 @@ SLOW_SECONDS = 30.0
 """A node warns if skipping has taken this long in all, and again each time that doubles."""
 SLOW_SHARE = 0.25
 """It does not while skipping takes less than this share of its time."""
+IS_RANDOM = (
+    "the stream draws its examples at random, so this node generates only its own batches. If the "
+    'stream has an order that the nodes must split, give it a name: deal="name"'
+)
 
 
 class StreamShard(LoaderShard):
     """Yields this node's share of any iterable, by reading it and skipping other nodes' batches.
 
     The stream gets the same global seeds on all nodes, so that a shuffle buffer or a wrapped loader
-    yields the same sequence everywhere.
+    yields the same sequence everywhere. If it turns out to be random, the node takes seeds of its
+    own instead of skipping.
     """
 
     advice = (
@@ -56,6 +66,18 @@ class StreamShard(LoaderShard):
         generators = generators_of([*parts, getattr(loader, "generator", None)])
         self._first_states = [(generator, generator.state_text()) for generator in generators]
         self._holds_iterator = any(isinstance(part, Iterator) for part in parts)
+        self._can_begin_again = not (self._holds_iterator or self._shape.restores_itself)
+        self._is_reopened = False
+        """Whether an earlier loader of this node has had the same cursor."""
+        self._has_own_draws = False
+        self._test = RandomTest(
+            self._shape.source,
+            self._shape.dataloader,
+            lambda is_random: reader.ask_first_rank(lambda _: is_random),
+        )
+        has_position = any(isinstance(part, Iterator) for part in parts[1:])
+        if options.name or generators or has_position or self._shape.restores_itself:
+            self._test.is_random = False
         self._reshuffle = options.reshuffle
         self._gets_epochs = False
         self._first_batch: str | None = None
@@ -82,30 +104,61 @@ class StreamShard(LoaderShard):
         if number or not samplers.has_state(self.loader):  # a restored state has its own epoch
             self._gets_epochs = set_stream_epoch(self.loader, number, self._reshuffle)
         can_restart = not isinstance(self.loader, Iterator)
-        return itertools.islice(self.loader, self._options.limit if can_restart else None)
+        batches = itertools.islice(self.loader, self._options.limit if can_restart else None)
+        return self._test.watched(batches)
 
     def _own_batches(self) -> Generator[Any]:
         """Yield this node's batches, with ``END`` between two passes."""
         joined = self._reader.join(self._pairing)
-        name = self._options.name
-        # Two streams of one loop must not draw the same numbers.
-        salt = digest([name, self._shape.turns, self._reader.number])
-        self._seed_pass = self._reader.pass_seeder(salt)
+        self._seed_pass = self._reader.pass_seeder(self._salt())
         self._scope = RandomScope(global_generators())
-        with self._scope.entered():
-            query = self._shape.query(self._passes, name, self._pairing.batches or 0)
+        query = self._query()
         while query is not None and not (self.has_ended or self._passes.is_used_up):
             self._bookmark = self._open(query, joined)
             yield from self._batches_of(self._bookmark)
             joined = self._reader.join(self._pairing) if self._bookmark is None else None
 
+    def _salt(self) -> str:
+        """Return what makes this stream's seeds differ from those of the node's other streams."""
+        salt: list[object] = [self._options.name, self._shape.turns, self._reader.number]
+        # A new generator is like another pass, unless a name says that it is the same sequence.
+        if isinstance(self.loader, Iterator) and not self.is_named:
+            closed = self._reader.history.closed_iterators
+            function = getattr(self.loader, "__qualname__", "")
+            if closed[function]:
+                salt.append(closed[function])
+            self._undo.callback(closed.update, [function])
+        return digest(salt)
+
+    def _query(self) -> CursorQuery | None:
+        with self._scope.entered():
+            return self._shape.query(self._passes, self._options.name, self._pairing.batches or 0)
+
+    def _find_cursor(self, query: CursorQuery) -> FoundCursor:
+        """Look the stream up. Its examples are refused only if it begins with them twice.
+
+        Otherwise the run's seeds do not fix its order, and other first examples prove nothing.
+        """
+        with suppress(RunConfigMismatch):
+            return self._reader.find_cursor(lambda: query)
+        again = None
+        if self._can_begin_again:
+            self._passes.close()
+            self._renew_workers()
+            again = self._query()
+        is_fixed = again is not None and is_same_data(query.data, again.data)
+        return self._reader.find_cursor(lambda: query._replace(may_be_shard=not is_fixed))
+
     def _open(self, query: CursorQuery, joined: Bookmark | None) -> Bookmark:
         """Follow the paired loader's bookmark ``joined``, or else start claiming batches."""
         reader = self._reader
         # even for a paired loader, to warn if the data differs
-        cursor = reader.find_cursor(lambda: query)
-        if cursor.own_seeds and not self._passes.position:
-            self._seed_by(cursor.name)
+        cursor = self._find_cursor(query)
+        if not self._passes.position:
+            self._recall(cursor.name)
+            if cursor.own_seeds:
+                with self._scope.entered():
+                    self._seed_by(cursor.name)
         if joined is not None:
             if joined.assignments.grant_queue is not None:
                 joined.assignments.grant_queue.is_forward_only = True
@@ -130,14 +183,30 @@ class StreamShard(LoaderShard):
         self._passes.follow(bookmark.assignments)
         return bookmark
 
-    def _seed_by(self, cursor: str) -> None:
-        """Seed the stream by its ``cursor``, and begin it again if that loses nothing."""
-        self._seed_pass = self._reader.pass_seeder(cursor)
-        has_state = samplers.has_state(self.loader) or samplers.has_state(self._shape.source)
-        if not (has_state or self._holds_iterator or isinstance(self.loader, Iterator)):
+    def _recall(self, cursor: str) -> None:
+        """Take over what earlier loaders of this ``cursor`` have found, and pass it on."""
+        results = self._reader.history.is_random
+        self._is_reopened = cursor in results
+        if self._is_reopened:
+            self._renew_workers()
+        if self._test.is_random is None:
+            self._test.is_random = results.get(cursor)
+        test = self._test
+        self._undo.callback(lambda: results.update({cursor: test.is_random}))
+
+    def _renew_workers(self) -> None:
+        """Give each further pass new workers, since persistent ones take no new seeds."""
+        if self._shape.has_persistent_workers:
+            attributes = vars(self._shape.dataloader)  # a ``DataLoader`` refuses an assignment
+            attributes.update(persistent_workers=False)
+            self._undo.callback(attributes.update, persistent_workers=True)
+
+    def _seed_by(self, salt: object) -> None:
+        """Give the stream other seeds, and begin its pass again if that loses nothing."""
+        self._seed_pass = self._reader.pass_seeder(salt)
+        if self._can_begin_again or self._test.is_random:
             self._passes.close()
-        with self._scope.entered():
-            self._seed_pass(0)
+        self._seed_pass(0)
 
     def _batches_of(self, bookmark: Bookmark) -> Iterator[Any]:
         """Yield the batches of ``bookmark`` until the stream ends or loses its pair."""
@@ -172,6 +241,8 @@ class StreamShard(LoaderShard):
         """Skip to batch ``wanted`` and return it; ``END`` if a pass or the run ends first."""
         passes = self._passes
         while True:
+            if self._test.is_random:
+                return self._draw(wanted)
             began = time.monotonic()
             if passes.can_leap(wanted) and self._may_leap():
                 passes.leap_towards(wanted)
@@ -186,16 +257,31 @@ class StreamShard(LoaderShard):
                 self.has_ended = True
                 return END
             self._tell_if_slow(time.monotonic() - began, wanted - passes.position)
+            self._test.decide()
+
+    def _draw(self, wanted: int) -> Any:
+        """Let a random stream's next batch stand for batch ``wanted``."""
+        reader = self._reader
+        if wanted > self._passes.position and not self._has_own_draws:
+            self._has_own_draws = True
+            self._has_passed_over = True
+            self._renew_workers()
+            self._seed_by([self.name, reader.seed, reader.samples_seen, wanted])
+            if not any(reader.history.is_random.values()):
+                inform(as_user_writes(IS_RANDOM))
+        return self._passes.read_at(wanted, self._pairing.batches)
 
     def _may_leap(self) -> bool:
         """Whether earlier passes can be skipped without changing the later ones.
 
         They cannot if the stream counts its own epochs, or keeps state in a generator or an
         iterator. A persistent worker may keep such state in its own copy, where it is invisible.
+        A stream that this node has opened before, and that has begun alike, counts no epochs.
         """
         if self._has_equal_passes:
             return True
-        if not self._gets_epochs or self._holds_iterator or self._shape.has_persistent_workers:
+        counts_no_epochs = self._gets_epochs or self._is_reopened
+        if not counts_no_epochs or self._holds_iterator or self._shape.has_persistent_workers:
             return False
         return all(generator.state_text() == first for generator, first in self._first_states)
 
