@@ -180,6 +180,13 @@ class Parameters(ABC):
     def write_state(self, state: State) -> None:  # noqa: B027 - optional
         """Load the tensors of ``state`` that the model has."""
 
+    def merged_bases(self) -> Collection[str]:
+        """If the script has just merged and restarted its adapters, tensors that this has changed.
+
+        It must be quick, and must not wait for a device.
+        """
+        return ()
+
     def constants(self) -> Mapping[str, Constant]:
         """Describe the state's tensors before training. They pass through the host one by one."""
         frozen = self.fingerprints() if self.frozen_weights() else ()

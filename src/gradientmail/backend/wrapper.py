@@ -56,6 +56,10 @@ class Wrapper(Parameters):
         return self._model.checksums(names)
 
     @override
+    def merged_bases(self) -> Collection[str]:
+        return self._model.merged_bases()
+
+    @override
     def constants(self) -> Mapping[str, Constant]:
         return self._model.constants()
 

@@ -20,6 +20,7 @@ from gradientmail.features.job.job_end import JobEnd
 from gradientmail.features.job.state import RunState
 from gradientmail.features.metrics.sums import MetricSums
 from gradientmail.features.model_state.model_state import ModelState
+from gradientmail.features.model_state.restarted_adapters import RestartedAdapters
 from gradientmail.features.recipes.node_rates import RateListener
 from gradientmail.features.timing.loop_load import LoadListener
 from gradientmail.features.timing.timer import PeriodTimer
@@ -66,6 +67,13 @@ class Learner(core.Learner):
         listeners: list[LearnerListener] = [
             LoadListener(shared_state.costs, shared_state, now, cpu_time),
             self.metrics,
+            RestartedAdapters(
+                parameters,
+                self.model_state,
+                self.elders,
+                is_creator=lambda: self._keeps_seeds,
+                emit=shared_state.emit,
+            ),
             self.model_state,
             LedgerListener(job, name),
             self.rates,

@@ -19,6 +19,7 @@ from gradientmail.backend.base import Array, trainable_changed
 from gradientmail.backend.constants import Constant
 from gradientmail.backend.fingerprints import ALIAS
 from gradientmail.backend.state import Checksum, State, Values
+from gradientmail.backend.torch.adapters import AdapterWatch
 from gradientmail.backend.torch.constants import constants_of
 from gradientmail.backend.torch.discarded import DiscardedWeights
 from gradientmail.backend.torch.framework import Tensor, torch
@@ -69,6 +70,7 @@ class ModuleParameters(TorchParameters):
         )
         self._optimizers = Optimizers()
         self._discarded = DiscardedWeights([])
+        self._adapters = AdapterWatch(model)
         self._mergeable = [
             module
             for _, _, module in modules(model)
@@ -187,8 +189,11 @@ class ModuleParameters(TorchParameters):
 
     @override
     def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
-        """Leave out the parameters that adapters merge into, since only rounding changes them."""
-        adapted = self._adapted(only_merged=False)
+        """Leave out the parameters that adapters merge into, unless they are in ``names``.
+
+        Only rounding changes them, as long as no adapter is restarted.
+        """
+        adapted = self._adapted(only_merged=names is not None)
         found = (
             (name, checksum_of(place.tensor))
             for name, place in self._state().items()
@@ -206,6 +211,14 @@ class ModuleParameters(TorchParameters):
             if not (place.tensor is None or id(place.tensor) in merged or name.startswith(OUTSIDE))
         }
         return constants_of(tensors, self._parameters.values())
+
+    @override
+    def merged_bases(self) -> Collection[str]:
+        base = self._adapters.merged_base()
+        if base is None:
+            return ()
+        bases = {id(base), *self._adapted(only_merged=False)}
+        return [name for name, place in self._state().items() if id(place.tensor) in bases]
 
     def _adapted(self, *, only_merged: bool) -> set[int]:
         """The ids of the parameters in the layers that can merge an adapter, or have done so."""
@@ -315,6 +328,7 @@ class ModuleParameters(TorchParameters):
         self._averageable = dict[str, Place]()
         self._optimizers = Optimizers()
         self._discarded = DiscardedWeights([])
+        self._adapters = AdapterWatch(self._model)
         self._mergeable = list[Any]()
         self._remember_structure()
 

@@ -168,6 +168,10 @@ class ModelState(LearnerListener):
             logger.info("%s has a NaN, so the run keeps its earlier value for now", names)
         return {name: array for name, array in arrays.items() if name not in left_out}
 
+    def note_changed(self, names: Collection[str]) -> None:
+        """Share these tensors from now on, even if a look at the whole state leaves them out."""
+        self._changed.update(names)
+
     def look_again(self) -> None:
         """Let the next flush look for changes even without a step, since the script has run."""
         self._flushed_at = 0
@@ -203,7 +207,9 @@ class ModelState(LearnerListener):
         copies = self._parameters.read_ahead(
             self._changed
         )  # first: it arrives before the checksums
-        checksums = self._parameters.checksums(None if is_thorough else self._changed)
+        checksums = dict(self._parameters.checksums()) if is_thorough else {}
+        if rest := self._changed - checksums.keys():
+            checksums |= self._parameters.checksums(rest)
         if is_thorough:
             self._scan_at = began + (self._now() - began) / SCAN_SHARE
         return _Look(checksums, dict(self._agreed), copies)

@@ -123,6 +123,10 @@ class WholeParameters(Parameters):
             if all(name in other for other in others)
         }
 
+    def merged_bases(self) -> Collection[str]:
+        """Look at the leader's model. This needs no collective call."""
+        return self._part.own.merged_bases()
+
     def constants(self) -> Mapping[str, Constant]:
         """Describe the tensors that all ranks have. Each adds the sampled elements of its shard."""
         first, *others = self._order(Part.call, "constants")
