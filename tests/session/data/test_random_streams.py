@@ -251,9 +251,10 @@ def test_other_examples_behind_a_shuffle_buffer_are_still_refused():
 
 
 def rank_draws(folder, kind, steps):
-    torch.manual_seed(dist.get_rank())
     stream = Counted(crops)
-    read = life(folder, LOADERS[kind](stream), steps, every=100, group=dist.group.WORLD)
+    with node(folder, every=100, group=dist.group.WORLD) as session:
+        torch.manual_seed(dist.get_rank())
+        read = train(session, session.batches(LOADERS[kind](stream)), steps)
     return read, stream.loaded().value
 
 

@@ -267,7 +267,7 @@ class StreamShard(LoaderShard):
             self._has_passed_over = True
             self._renew_workers()
             self._seed_by([self.name, reader.seed, reader.samples_seen, wanted])
-            if not any(reader.history.is_random.values()):
+            if reader.coordinator is not None and not any(reader.history.is_random.values()):
                 inform(as_user_writes(IS_RANDOM))
         return self._passes.read_at(wanted, self._pairing.batches)
 
