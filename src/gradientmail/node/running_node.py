@@ -209,7 +209,8 @@ class RunningNode(core.RunningNode):
     def _needs_flush(self) -> bool:
         """Whether the node's last steps must reach the run. Without a flush, they are dropped."""
         snapshots = self.learner.snapshots
-        if self.learner.job_end.came_late and snapshots.highest_round < 0:
+        is_outsider = self.learner.job_end.came_late or self.job.is_unadmitted
+        if is_outsider and snapshots.highest_round < 0:
             return False
         ledger = self.job.length.ledger
         if ledger.goals and ledger.is_finished:  # they are repeats

@@ -25,6 +25,11 @@ class SharedState(core.SharedState):
         self.costs = LoopCosts()
         self.requests = RequestState()
 
+    @property
+    @override
+    def is_holding_back(self) -> bool:
+        return self.requests.waiting > 0 and not self.outage.is_on
+
     @override
     def release(self) -> None:
         super().release()

@@ -35,9 +35,12 @@ class Patience:
             self._waited = 0.0
 
     def tick(self, *, is_excused: bool = False) -> None:
-        """Count the time since the last call, unless a live node ``is_excused`` for taking it."""
+        """Count the time since the last call, unless a live node ``is_excused`` for taking it.
+
+        Nor does it count while this node holds back its own requests.
+        """
         now = self._now()
-        counts = not is_excused
+        counts = not (is_excused or self._shared_state.is_holding_back)
         self._waited = self.waited + counts * min(now - self._ticked_at, LONGEST_TICK)
         self._seen = self._shared_state.rounds_seen
         self._ticked_at = now

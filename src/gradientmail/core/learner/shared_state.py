@@ -211,6 +211,11 @@ class SharedState:
 
     # The learner's side
 
+    @property
+    def is_holding_back(self) -> bool:
+        """Whether the node itself delays its requests now, so that a wait is not the store's."""
+        return False
+
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for news, and return whether there is any. May return early."""
         if not self.news:

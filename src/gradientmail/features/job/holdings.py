@@ -26,7 +26,6 @@ class CountReason(StrEnum):
     UNEVEN_EPOCHS = "uneven epochs"
     OTHER_DATA = "other data"
     UNSHARDED = "unsharded"
-    LEFT_OUT = "left out"
     EXCESS = "excess"
     UNKNOWN = ""
 
@@ -40,7 +39,6 @@ _COUNT_REASONS = {
     CountReason.UNEVEN_EPOCHS: "the script cuts an epoch short, or its epochs differ in length",
     CountReason.OTHER_DATA: "its data has changed",
     CountReason.UNSHARDED: "a node does not shard its data",
-    CountReason.LEFT_OUT: "a lone node has made all the steps without reading every example",
     CountReason.EXCESS: "twice its samples have not covered every example",
     CountReason.UNKNOWN: "a node has given up its list of examples",
 }

@@ -31,7 +31,7 @@ from gradientmail.features.outages.watch import OutageState
 from gradientmail.utils.spans import union
 
 MOST_EXCESS = 2
-"""A job that has had this multiple of its samples ends by them. Its cursor must be out of order."""
+"""A job ends by its samples once the ledger holds this multiple of them, not counting repeats."""
 MOST_REPEATED = 4
 """Beside other data, a node repeats its own for at most this many sync intervals."""
 NO_NODE_FOR_DATA = (
@@ -105,6 +105,8 @@ class JobEnd(StepGate):
         The round after a requested stop is due a period after that commit. So all nodes that leave
         within those steps end with the same model. A node that stays longer resumes the exchange.
         """
+        if self._job.is_unadmitted:
+            return NEVER
         first = self._counts.resumed_at + OVERRUN_STEPS if self.came_late else 0
         stop_round = self._job.stop_round
         if stop_round is None or round_number != stop_round + 1:
@@ -121,8 +123,9 @@ class JobEnd(StepGate):
             return math.inf
         if len(length.ledger.goals) > 1:
             return 0 if self._pace.is_limiting or self._repeats_until else math.inf
-        total = length.total * (MOST_EXCESS if length.ledger.goals else 1)
-        return self._counts.tokens + total - length.estimate
+        if self._goals():
+            return math.inf
+        return self._counts.tokens + length.total - length.estimate
 
     def is_closed(self) -> bool:
         """Whether the job has nothing left for this node, if all steps on their way arrive."""
@@ -147,7 +150,7 @@ class JobEnd(StepGate):
         return set() if trail.by_count or ledger.by_count else {*ledger.goals, *trail.goals}
 
     def note_own_end(self) -> None:
-        """Note that the script has made all its steps. If it made the whole job, that counts."""
+        """Note that the script has made all its steps."""
         self._check_goals(has_made_all_steps=True)
 
     def _check_goals(self, *, has_made_all_steps: bool = False) -> None:
@@ -157,17 +160,13 @@ class JobEnd(StepGate):
         trail = self._counts.trail
         if length.total is None:
             return
-        is_alone = self._counts.tokens >= length.total - ledger.first and len(ledger.goals) < 2
-        has_made_job = has_made_all_steps and is_alone and length.estimate >= length.total
         if ledger.count_reason is not None and not self._goals():
             trail.end_by_count(ledger.count_reason)
-        elif has_made_job and not self._has_all_positions():
-            trail.end_by_count(CountReason.LEFT_OUT)
         elif has_made_all_steps:  # its loaders may be closed by now
             return
         elif ledger.goals and not self._job.supplies:
             trail.end_by_count(CountReason.UNSHARDED)
-        elif self._goals() and length.estimate >= MOST_EXCESS * length.total:
+        elif self._goals() and ledger.samples >= MOST_EXCESS * length.total:
             trail.end_by_count(CountReason.EXCESS)
 
     def _has_all_positions(self) -> bool:

@@ -95,6 +95,8 @@ class JobState:
     """Whether other nodes take over the data that this one does not read."""
     passes: float = 0.0
     """About how many times the nodes have read a shuffled data set, since this one began to."""
+    is_unadmitted: bool = False
+    """Whether the node had to begin on data that the run has not assigned. It publishes nothing."""
     is_idle: bool = False
     """Whether the learner waits for data, and makes no steps."""
 

@@ -37,6 +37,8 @@ class RequestState(Attachment):
     """Whether its last snapshot was a final one. At a job's end, that comes before closing."""
     least_round: float = 0.0
     """The seconds that a round must last for the run to stay within the budget."""
+    waiting: int = 0
+    """The number of requests that wait for the budget now."""
 
     @property
     def is_burst(self) -> bool:

@@ -16,6 +16,7 @@ from gradientmail.core.syncer.polling.polls import LONGEST_PAUSE, POLLS_A_ROUND
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Event, StoreThrottled
+from gradientmail.events.reporting import inform, is_due
 from gradientmail.features.rate_limit.allowance import EXACTNESS
 from gradientmail.features.rate_limit.budget import RequestBudget
 from gradientmail.features.timing.period import ROUND_POLLS
@@ -32,6 +33,8 @@ BURST_POLLS = 24
 """A closing node polls this often in the time of one round, so that polls leave it some budget."""
 LOOK_SECONDS = 1.0
 """A waiting call asks the budget again this often, since the node may have begun to close."""
+LONG_WAIT_SECONDS = 5.0
+"""The log says why a call waits, if it waits for longer than this."""
 
 
 class PacedMailbox(WrappedMailbox):
@@ -56,6 +59,7 @@ class PacedMailbox(WrappedMailbox):
         self._emit = emit
         self._queues = {is_read: asyncio.Lock() for is_read in (True, False)}
         """Calls that wait for the budget are made in the order of their arrival."""
+        self._long_waits = 0
         self._periods = 0
         """The run's periods so far."""
         self._round_seconds = 0.0
@@ -106,10 +110,26 @@ class PacedMailbox(WrappedMailbox):
     async def _await_turn(self, call: Call, *, is_read: bool) -> None:
         """A lease must not expire meanwhile. So only its listings wait, since polls make many."""
         if not call.key.startswith(layout.LEASES):
-            async with self._queues[is_read]:
-                await self._await_budget(math.inf, is_read=is_read)
+            await self._await_place_in_queue(is_read=is_read)
         elif call.operation == "list":
             await self._await_budget(self._settings.lease_every / 4, is_read=is_read)
+
+    async def _await_place_in_queue(self, *, is_read: bool) -> None:
+        arrived_at = self._clock.now()
+        self._budget.state.waiting += 1
+        try:
+            async with self._queues[is_read]:
+                self._tell(self._clock.now() - arrived_at + self._budget.wait(is_read=is_read))
+                await self._await_budget(math.inf, is_read=is_read)
+        finally:
+            self._budget.state.waiting -= 1
+
+    def _tell(self, seconds: float) -> None:
+        """Log the first long wait, the second, the fourth and so on."""
+        if seconds > LONG_WAIT_SECONDS:
+            self._long_waits += 1
+            if is_due(self._long_waits):
+                inform(f"a request waits {seconds:.0f} s, to keep the run within its request quota")
 
     async def _await_budget(self, most: float, *, is_read: bool) -> None:
         ends = self._clock.now() + most

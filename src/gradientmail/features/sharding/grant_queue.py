@@ -12,15 +12,16 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from gradientmail.features.job.holdings import Goal
 from gradientmail.features.job.state import JobState
 from gradientmail.features.sharding.order import POSITIONS, random_epoch
+from gradientmail.features.sharding.store_wait import StoreWait
 from gradientmail.utils.spans import Span, Spans, size_of, split, union, without
 
 TIMEOUT_SECONDS = 5.0
-"""A node that has run out of positions waits this long for the store, once per outage."""
+"""Once per outage, a node without positions waits this long before it chooses some itself."""
 FEW_BATCHES = 4
 """The number of batches in the first grant, and in each range read without a grant."""
 
@@ -79,7 +80,12 @@ class GrantQueue:
     """
 
     def __init__(
-        self, source: GrantSource, job: JobState, random: Random, wake: Callable[[], None]
+        self,
+        source: GrantSource,
+        job: JobState,
+        random: Random,
+        wake: Callable[[], None],
+        store_wait: StoreWait,
     ) -> None:
         self.source = source
         self.cursor = source.name
@@ -87,6 +93,7 @@ class GrantQueue:
         self._counts = job.counts
         self._random = random
         self._wake = wake
+        self._store_wait = store_wait
 
         # From the training thread
         self.taken: Spans = ()
@@ -117,6 +124,10 @@ class GrantQueue:
         self._spared: Spans = ()
         """The positions that the node has read without a grant, and may get one for later."""
         self._is_alone = False
+        self._former_bounds: Bounds | None = None
+        """What an earlier loader of this data has left. It stands in for ``bounds``."""
+        self._former_stop = 0
+        """The end of that loader's last batch."""
 
         # From the coordinator
         self.waiting = deque[Span]()
@@ -130,12 +141,27 @@ class GrantQueue:
         self.goal: Goal | None = None
         self.bounds: Bounds | None = None
         self.has_failed = False
+        self.knows_job = not source.job_positions
+        """Whether the node knows which positions belong to the job, or the job is not by epochs.
+
+        Until then it reads nothing, since the ledger could not count that.
+        """
+
+    def follow(self, former: Self) -> None:
+        """Take over what an earlier loader of the same data knows, for use in an outage."""
+        self.goal = former.goal
+        self.knows_job |= former.knows_job
+        self._former_stop = max((stop for _, stop in former._last_batch), default=0)
+        if bounds := former.bounds or former._former_bounds:
+            spare = (*former.taken, *former.waiting.copy(), *former._unread(bounds))
+            self._former_bounds = Bounds(bounds.span, spare, is_all_given=False)
 
     def pieces(self, max_wait: float) -> Iterator[PositionRange]:
         """Yield ranges of positions forever.
 
-        If no grant arrives for ``max_wait`` seconds, yield ranges of the node's own choice until
-        one does. At the job's end, yield repeats, since a loader prefetches and fills its batches.
+        If no grant arrives for ``max_wait`` seconds and the node ``knows_job``, yield ranges of its
+        own choice until one does. At the job's end, yield repeats, since a loader prefetches and
+        fills its batches.
         """
         endless: Iterator[PositionRange] | None = None
         is_outage = False
@@ -144,14 +170,15 @@ class GrantQueue:
             if self._is_alone:
                 break
             is_outage = span is None and not self._is_all_given
+            bounds = self.bounds or self._former_bounds
             if span is not None:
                 endless = None
                 piece = PositionRange(*span, is_counted=True)
-            elif self.bounds is None:
+            elif bounds is None:
                 endless = endless or self._at_random()
                 piece = next(endless)
             else:
-                piece = PositionRange(*self._without_grant(self.bounds), is_counted=True)
+                piece = PositionRange(*self._without_grant(bounds), is_counted=True)
             self.reached = piece.stop
             yield piece
         yield PositionRange(self.reached, POSITIONS, is_counted=False)
@@ -177,7 +204,9 @@ class GrantQueue:
                 self._draw(self._granted)
                 if is_all_given or self._is_alone:
                     return None
-                self.bell.get(timeout=0 if self.has_failed else max_wait)
+                is_needed = not self.knows_job
+                patience = 0 if self.has_failed else max_wait
+                self._store_wait.get(self.bell, patience, is_needed=is_needed)
         return None
 
     def _take_waiting(self) -> Span | None:
@@ -210,16 +239,20 @@ class GrantQueue:
         return tuple(part for span in bounds.spare for part in without([span], self._spared))
 
     def _at_random(self) -> Iterator[PositionRange]:
-        """Yield random ranges that other nodes in the same outage are unlikely to choose."""
+        """Yield random ranges that other nodes in the same outage are unlikely to choose.
+
+        They count only towards the goal of a stream, for which any positions will do.
+        """
         length = self.source.length
         size = FEW_BATCHES * self.source.per_batch
-        start = self.reached
+        start = max(self.reached, self._former_stop)
         if length is not None:
             start = random_epoch(length, self._random) + self._random.randrange(length)
         while True:
             if length is None:
                 start += size * self._random.randrange(2 * self.readers - 1)
-            yield PositionRange(start, start + size, is_counted=False)
+            is_counted = self.goal is not None and self.goal.is_stream
+            yield PositionRange(start, start + size, is_counted)
             start += size
 
     def train_on(self, spans: Spans, ahead: int) -> None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from statistics import median_low
-from typing import Any
+from typing import Any, NamedTuple
 
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import ProtocolError
@@ -30,6 +30,7 @@ from gradientmail.features.sharding.cursors import Chain, Cursor, Grant
 from gradientmail.features.sharding.grant_queue import Bounds, GrantQueue, GrantSource
 from gradientmail.features.sharding.order import EPOCH_CYCLE, random_epoch
 from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor, Recognizer
+from gradientmail.features.sharding.store_wait import StoreWait
 from gradientmail.features.sharding.upgrade import cursors as upgrade
 from gradientmail.features.sharding.upgrade.grants import uncommitted
 from gradientmail.utils.clock import Signal, wait_or_sleep
@@ -38,7 +39,15 @@ from gradientmail.utils.spans import Spans, size_of, split, union, without
 IDLE_SECONDS = 5.0
 """The coordinator checks its accounts this often unless it is woken. A check makes no request."""
 CATALOG_SECONDS = 15.0
-"""A loader waits this long for the catalog, and then names its cursor as the first node would."""
+"""A loader that can do without the catalog's answer waits this long for it."""
+
+
+class _Query(NamedTuple):
+    """A loader's question to the catalog."""
+
+    question: Callable[[], Awaitable[object]]
+    answers: queue.SimpleQueue[Any]
+    is_needed: bool
 
 
 class ShardCoordinator:
@@ -68,14 +77,17 @@ class ShardCoordinator:
         self._notify = notify
         self._fragments = len(self._context.run.fragments)
         self._trail = job.counts.trail
-        self._job_cursor = ""
-        """The cursor of the data that this node has first read for whole epochs."""
+        self._store_wait = StoreWait(job)
+        self._job_queue: GrantQueue | None = None
+        """That of the newest loader of the data that this node has first read for whole epochs."""
+        self._found: dict[str, FoundCursor] = {}
+        """The catalog's last answer for each description of data."""
         self._accounts: list[Account] = []
         self._loops = itertools.count()
         self._woken = Signal()
         self._turn = asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
-        self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
+        self._queries = deque[_Query]()
         self._recognizer = Recognizer(syncer, changes_data=changes_data)
         self._earlier: list[CatalogEntry] | None = None
         """The catalog's entries when this node first asked for them."""
@@ -85,28 +97,39 @@ class ShardCoordinator:
         """The id of this run or, if it is a fork, of its oldest ancestor."""
 
     def find_cursor(self, query: CursorQuery) -> FoundCursor:
-        """Look the data up in the run's catalog. Call it on the training thread; it blocks."""
+        """Look the data up in the run's catalog. Call it on the training thread; it blocks.
+
+        In an outage, it waits for as long as the answer may refuse the node or change the job.
+        """
         former = query.former_name() if upgrade.may_have_cursors(self._context.run.manifest) else ""
         if any(entry.data.fields for entry in self.earlier_entries()):
             query = query._replace(data=replace(query.data, fields=query.former_hashes() or ()))
         counts = self._job.counts
         query = query._replace(is_first_step=counts.step == counts.resumed_at)
-        found = self._ask(partial(self._recognizer.find, query, former, self._chain))
-        return found or FoundCursor(query.new_name, query.data.batch_size)
+        name = query.new_name
+        has_goal = bool(self._trail.goals) and not self._trail.by_count
+        is_needed = name not in self._found and (query.is_first_step or has_goal)
+        find = partial(self._recognizer.find, query, former, self._chain)
+        if found := self._ask(find, is_needed=is_needed):
+            self._found[name] = found
+        return self._found.get(name) or FoundCursor(name, query.data.batch_size)
 
     def earlier_entries(self) -> list[CatalogEntry]:
         """Return the catalog as it was before this node read data. Blocks like ``find_cursor``."""
         if self._earlier is None:
-            self._earlier = self._ask(self._recognizer.entries) or []
+            self._earlier = self._ask(self._recognizer.entries, is_needed=True) or []
         return self._earlier
 
-    def _ask[T](self, question: Callable[[], Awaitable[T]]) -> T | None:
-        """Run ``question`` on the background thread; return None if it fails or times out."""
+    def _ask[T](self, question: Callable[[], Awaitable[T]], *, is_needed: bool) -> T | None:
+        """Run ``question`` on the background thread; return None if it fails or times out.
+
+        One whose answer ``is_needed`` is repeated until it succeeds, or the node leaves.
+        """
         answers = queue.SimpleQueue[T | None]()
-        self._queries.append((question, answers))
+        self._queries.append(_Query(question, answers, is_needed))
         self._wake()
         try:
-            return answers.get(timeout=CATALOG_SECONDS)
+            return self._store_wait.get(answers, CATALOG_SECONDS, is_needed=is_needed)
         except queue.Empty:
             return None
 
@@ -116,11 +139,9 @@ class ShardCoordinator:
         if (start := self._recognizer.resumes_at.get(source.name)) is not None:
             source = replace(source, start=start, job_positions=0)
             self._trail.end_by_count(CountReason.OTHER_DATA)  # the former goal is out of reach
+        grant_queue = GrantQueue(source, job, self._random, self._wake, self._store_wait)
         if source.job_positions:
-            self._job_cursor = self._job_cursor or source.name
-            if source.name != self._job_cursor:
-                self._trail.end_by_count(CountReason.OTHER_DATA)
-        grant_queue = GrantQueue(source, job, self._random, self._wake)
+            self._continue_job_with(grant_queue)
         supplies = (one for one in job.supplies if not one.is_released)
         job.supplies = (*supplies, grant_queue)
         chain = self._chain(source.name)
@@ -135,6 +156,17 @@ class ShardCoordinator:
         self._wake()
         return grant_queue
 
+    def _continue_job_with(self, grant_queue: GrantQueue) -> None:
+        """Note a loader that is read for whole epochs."""
+        former = self._job_queue
+        if former is not None and former.cursor != grant_queue.cursor:
+            self._trail.end_by_count(CountReason.OTHER_DATA)
+        else:
+            self._job_queue = grant_queue
+            if former is not None:
+                grant_queue.follow(former)
+        grant_queue.knows_job |= self._trail.by_count
+
     def _chain(self, name: str) -> Chain:
         return Chain(self._context.exchange.mailbox, name, self._fragments)
 
@@ -147,24 +179,32 @@ class ShardCoordinator:
 
     async def run(self) -> None:
         """Serve claims and catalog queries until the node ends."""
-        while self._job.shared.failure is None:  # otherwise the mailbox may hold another run
-            woken = self._woken.next
-            queries = len(self._queries)  # first, loops that have ended write their last records
-            async with self._turn:
-                for account in self._accounts.copy():
-                    if account.is_due(self._trail):
-                        await self._serve(account)
-            for _ in range(queries):
-                question, answers = self._queries.popleft()
-                answers.put(await self._answer(question))
-            await wait_or_sleep(self._context.clock, IDLE_SECONDS, woken)
-
-    async def _answer(self, question: Callable[[], Awaitable[object]]) -> object:
         try:
-            return await question()
-        except Exception as error:  # the loop goes on without an answer
+            while self._job.shared.failure is None:  # otherwise the mailbox may hold another run
+                woken = self._woken.next
+                await self._serve_all()
+                await wait_or_sleep(self._context.clock, IDLE_SECONDS, woken)
+        finally:
+            self._store_wait.is_closed = True
+
+    async def _serve_all(self) -> None:
+        queries = len(self._queries)  # first, loops that have ended write their last records
+        async with self._turn:
+            for account in self._accounts.copy():
+                if account.is_due(self._trail):
+                    await self._serve(account)
+        for _ in range(queries):
+            await self._answer(self._queries.popleft())
+
+    async def _answer(self, query: _Query) -> None:
+        try:
+            query.answers.put(await query.question())
+        except Exception as error:
             self._context.failures.failed("deal", error)
-            return None
+            if query.is_needed:
+                self._queries.append(query)
+            else:
+                query.answers.put(None)
 
     async def close(self) -> None:
         """Return all uncommitted positions. If this is never called, other nodes reclaim them."""
@@ -353,6 +393,7 @@ class ShardCoordinator:
             spare = later + earlier + without(claims.granted(account.others), done)
             span = cursor.start or 0, max(cursor.stop, (cursor.start or 0) + source.per_batch)
             grant_queue.bounds = Bounds(span, spare, is_all_given=not free)
+        grant_queue.knows_job = True
         if source.length:
             passes = account.granted * grant_queue.readers / source.length
             self._job.passes = max(self._job.passes, passes)
