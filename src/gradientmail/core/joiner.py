@@ -107,11 +107,15 @@ class Joiner:
         An existing run is checked before any write. So a node that cannot join replaces no running
         one that has its name.
         """
+        return await self._start(await self._enter(parameters, wanted), parameters)
+
+    async def _enter(self, parameters: Parameters, wanted: PublishedOptions) -> Context:
+        """Do all that leaves the model unchanged."""
         manifest = await self._on_loop(self._exchange.manifest())
         run = await self._find_run(manifest, parameters, wanted)
         context = await self._read_run(run, parameters)
         await self._take_place(context, parameters)
-        return await self._start(context, parameters)
+        return context
 
     def _on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return self._executors.call(work, None)
@@ -318,6 +322,7 @@ class Joiner:
         rounds_seen = rounds_held(self._shared_state.anchors)
         address = shown_address(self._store)
         self._emit(Joined(learner=self._settings.learner, rounds_seen=rounds_seen, mailbox=address))
+        self.connection.has_joined = True
         syncer = start()
         if isinstance(self._store, Cautious):
             syncer.advise(partial(syncer.tell_cautions, self._store))

@@ -103,6 +103,12 @@ class CursorDamaged(Event):
         )
 
 
+def weights_replaced(round_number: int) -> str:
+    """Say that joining has loaded the run's weights of this round; −1 for its initial ones."""
+    held = f"round {round_number}" if round_number >= 0 else "its initial weights"
+    return f"the model's weights were replaced by the run's ({held})"
+
+
 @event_class(WARNING)
 class RunResumed(Event):
     """This node joined a run that had ended, or resumed an idle run and loaded its weights."""
@@ -118,9 +124,8 @@ class RunResumed(Event):
             "stopped": "was stopped earlier; resuming, since that request is fulfilled",
             "idle": "had no active nodes; resuming",
         }[self.state]
-        held = f"round {self.round}" if self.round >= 0 else "its initial weights"
         text = (
-            f"the model's weights were replaced by the run's ({held}). The run in "
+            f"{weights_replaced(self.round)}. The run in "
             f"{self.mailbox or 'this mailbox'} {state}. To start from scratch, use a new mailbox"
         )
         if self.state == "finished":

@@ -1,7 +1,10 @@
 """The dedicated aggregator of ``gradientmail merge``: a node that merges but does not train."""
 
+from functools import partial
+
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange import node_ids
+from gradientmail.core.exchange.records import Manifest
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.core.syncer.settings import QUICK_POLL
@@ -10,6 +13,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen, TookOver
 from gradientmail.features.timing.fields import TimedRound
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.attempt_guard import has_failed
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.run import read_run
 from gradientmail.node.settings import Settings
@@ -37,8 +41,12 @@ class DedicatedAggregator:
         self._emit = emit
         self._clock = executors.clock
         self._settings = settings
+        self._make_joiner = partial(Joiner, store, settings, backend, executors=executors)
+        self._begin()
+
+    def _begin(self) -> None:
         self._shared_state = SharedState(wake=lambda: None)
-        self._joiner = Joiner(store, settings, backend, self._shared_state, executors, self._note)
+        self._joiner = self._make_joiner(shared_state=self._shared_state, emit=self._note)
         self._syncer: Syncer | None = None
         self._missed = list[float]()
         """The times at which other nodes closed rounds that this node should have closed.
@@ -63,9 +71,27 @@ class DedicatedAggregator:
         self._emit(event)
 
     async def run(self) -> None:
-        """Run until cancelled or removed. The caller then calls ``leave`` or ``abandon``."""
-        while (manifest := await find_manifest(self._joiner.connection.exchange)) is None:
-            await self._clock.sleep(self._settings.poll_interval)
+        """Run until cancelled or removed. The caller then calls ``leave`` or ``abandon``.
+
+        If the run is replaced as a failed attempt, it goes on with the new one.
+        """
+        while True:
+            manifest = await find_manifest(self._joiner.connection.exchange)
+            if manifest is None or await self._has_failed(manifest):
+                await self._clock.sleep(self._settings.poll_interval)
+                continue
+            try:
+                return await self._serve(manifest)
+            except GradientMailError:
+                if not await self._has_failed(manifest):
+                    raise
+            await self._joiner.connection.leave(max_wait=LEAVE_SECONDS, finish=False)
+            self._begin()
+
+    async def _has_failed(self, manifest: Manifest) -> bool:
+        return await has_failed(self._joiner.connection.exchange.mailbox, manifest.run_id)
+
+    async def _serve(self, manifest: Manifest) -> None:
         self._syncer = await self._joiner.join_without_model(read_run(manifest))
         while self._shared_state.failure is None and len(self._missed) < TURNS:
             if self._syncer.poller.roster.is_out:

@@ -15,6 +15,7 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.node.counting import Counting
 from gradientmail.node.records import Manifest
 from gradientmail.node.run import read_run
+from gradientmail.utils.clock import Clock
 
 
 async def read_draft(exchange: Exchange) -> Manifest | None:
@@ -24,9 +25,12 @@ async def read_draft(exchange: Exchange) -> Manifest | None:
 
 
 async def completed_draft(
-    exchange: Exchange, wanted: DiLoCo | None, counting: Counting
+    exchange: Exchange, wanted: DiLoCo | None, counting: Counting, clock: Clock
 ) -> Manifest | None:
-    """Return the manifest for this node's job; None unless the mailbox has a draft."""
+    """Return the manifest for this node's job; None unless the mailbox has a draft.
+
+    Its time of creation tells it from that of a failed attempt at the same draft.
+    """
     draft = await read_draft(exchange)
     if draft is None:
         return None
@@ -39,4 +43,4 @@ async def completed_draft(
     metric, mode = asked or counting.best or (options.best_metric, options.best_mode)
     options = replace(options, total_samples=total, best_metric=metric, best_mode=mode)
     algorithm = options.to_json(has_buffers=bool(draft.averaged))
-    return replace(draft, algorithm=algorithm, unit=counting.unit)
+    return replace(draft, algorithm=algorithm, unit=counting.unit, created_at=clock.wall())

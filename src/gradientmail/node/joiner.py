@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple, Protocol, cast, override
 
 from gradientmail.arithmetic.stored import Stored
@@ -24,11 +24,12 @@ from gradientmail.core.syncer.facts import Observe
 from gradientmail.core.syncer.polling.run_poller import Listeners, RunPoller
 from gradientmail.core.syncer.run_creation import CreatorWatch, Draft, InitialUpload
 from gradientmail.core.syncer.syncer import Syncer
+from gradientmail.errors import GradientMailError
 from gradientmail.events import Event, MailboxCaution, RecipeOff
 from gradientmail.events.lifecycle import JobClassified
 from gradientmail.events.recipes import OuterMomentumOff
-from gradientmail.events.reporting import shown_address
-from gradientmail.events.restarts import RunResumed
+from gradientmail.events.reporting import inform, shown_address
+from gradientmail.events.restarts import RunResumed, weights_replaced
 from gradientmail.features.admission.jobs import JobLog, Revision
 from gradientmail.features.diagnostics.costs import cost_warnings
 from gradientmail.features.diagnostics.nearby import other_runs
@@ -56,6 +57,7 @@ from gradientmail.features.timing.costs import costs_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.node.arguments import Binding, in_the_runs_names, options_for
+from gradientmail.node.attempt_guard import AttemptGuard, has_failed
 from gradientmail.node.checkpoint import Checkpoint, differs
 from gradientmail.node.counting import Counting
 from gradientmail.node.failed_attempt import (
@@ -142,7 +144,8 @@ class Joiner(core.Joiner):
             find_quota=self._description.find_quota,
         )
         self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
-        self.gate = Gate(self._paced)
+        self._guard = AttemptGuard(self._paced)
+        self.gate = Gate(self._guard)
         super().__init__(store, settings, backend, shared_state, executors, emit)
         self._settings: Settings = settings
         self._shared_state: SharedState = shared_state
@@ -150,8 +153,10 @@ class Joiner(core.Joiner):
         self._wanted: DiLoCo | None = None
         self._existing: core_records.Manifest | None = None
         """The run that this node found when it first looked."""
+        self._target: core_records.Manifest | None = None
+        """The run that this node is joining, whoever has created it."""
         self._is_new = False
-        """Whether the mailbox then held neither a run, nor one that a fork has made."""
+        """Whether this node has seen the mailbox without a run, or with one that has no commit."""
 
     async def join_job(
         self, parameters: Parameters, wanted: DiLoCo | None, request: Request
@@ -167,6 +172,8 @@ class Joiner(core.Joiner):
     async def join_without_model(self, run: Run) -> Syncer:
         """Join an existing run as a dedicated aggregator, and return its syncer."""
         await self._open_scratch(run.fragments, run.algorithm)
+        self._guard.run_id = run.manifest.run_id
+        self._guard.on_failed = self.connection.identity.note_lost
         context = await self._read_run(run, None)
         await self._on_loop(self.connection.hold_lease())
         plugins = aggregator_plugins(context, self._settings, self._shared_state)
@@ -181,6 +188,29 @@ class Joiner(core.Joiner):
     def _wrapped(self, store: Mailbox) -> Mailbox:
         return self.gate
 
+    @override
+    async def _enter(self, parameters: Parameters, wanted: PublishedOptions) -> Context:
+        """Begin again whenever the run turns out to be a failed attempt that is being replaced."""
+        while True:
+            try:
+                context = await super()._enter(parameters, wanted)
+            except GradientMailError:
+                run_id = self._target.run_id if self._target else ""
+                if not (run_id and await self._on_loop(has_failed(self._exchange.mailbox, run_id))):
+                    raise
+                inform("another node has replaced the run's failed attempt, so this one joins anew")
+                self._forget_run()
+            else:
+                self._guard.on_failed = self.connection.identity.note_lost
+                return context
+
+    def _forget_run(self) -> None:
+        self._target = None
+        self._guard.run_id = ""
+        self._exchange.run_id = ""
+        self._at_hand.clear()
+        self.has_created = False
+
     # 1. Find the run, or create it
 
     @override
@@ -192,10 +222,10 @@ class Joiner(core.Joiner):
     ) -> Run:
         if manifest is not None and self._request.gate is not None:
             manifest = await self._unless_failed(Manifest.of(manifest))
-        self._is_new = manifest is None
+        self._is_new |= manifest is None
         if manifest is None and (
             forked := await self._on_loop(
-                completed_draft(self._exchange, self._wanted, self._request.counting)
+                completed_draft(self._exchange, self._wanted, self._request.counting, self._clock)
             )
         ):
             self._matching(forked, parameters, wanted)
@@ -210,17 +240,22 @@ class Joiner(core.Joiner):
         return run
 
     async def _unless_failed(self, manifest: Manifest) -> Manifest | None:
-        """Return ``manifest``, or None after removing a run that was only a failed attempt."""
+        """Remove the run if it is only a failed attempt. Return the manifest that is stored now."""
         if not await self._on_loop(may_be_failed_attempt(self._exchange, manifest)):
             return manifest
+        self._is_new = True
         self._request.close_other_sessions()
         removing = remove_if_failed(self._exchange, manifest, self._settings.learner, self._clock)
-        return None if await self._on_loop(removing) else manifest
+        await self._on_loop(removing)
+        return Manifest.of_optional(await self._on_loop(self._exchange.manifest()))
 
     @override
     def _matching(
         self, manifest: core_records.Manifest, parameters: Parameters, wanted: PublishedOptions
     ) -> Run:
+        if self._request.gate is not None:
+            self._target = manifest
+            self._guard.run_id = manifest.run_id
         return in_the_runs_names(
             parameters,
             Manifest.of(manifest),
@@ -418,6 +453,7 @@ class Joiner(core.Joiner):
     async def _before_download(
         self, run: core_run.Run, poller: RunPoller, parameters: Parameters | None
     ) -> None:
+        self._guard.has_commit = lambda: poller.next_round > 0
         if (gate := self._request.gate) is not None:
             await self._on_loop(
                 gate.admit(self._exchange, Run.of(run), poller, is_new=self._is_new)
@@ -438,8 +474,8 @@ class Joiner(core.Joiner):
             )
         self._request.close_other_sessions()
         await super()._take_place(context, parameters)
-        if self._existing is not None and self._request.gate is not None and not poller.next_round:
-            await self._on_loop(check_not_removed(self._exchange, self._existing, self._clock))
+        if self._target is not None and not poller.next_round:
+            await self._on_loop(check_not_removed(self._exchange, self._target, self._clock))
         await self._on_loop(poller.ending.poll())
 
     @override
@@ -447,8 +483,8 @@ class Joiner(core.Joiner):
         run = Run.of(context.run)
         shared_state = self._shared_state
         parameters = taking_slices(parameters, self._backend, run.specs)
-        if self._existing is not None:
-            self._tell_if_resumed(parameters, context)
+        if not self.has_created:
+            self._tell_of_weights(parameters, context)
         evaluations = EvaluationWriter(context, self.connection.leaving)
         plugins = training_plugins(
             context, self._settings, shared_state, evaluations, self.connection.began_at
@@ -479,11 +515,17 @@ class Joiner(core.Joiner):
             evaluations=evaluations,
         )
 
-    def _tell_if_resumed(self, parameters: Parameters, context: Context) -> None:
+    def _tell_of_weights(self, parameters: Parameters, context: Context) -> None:
+        """Log that the run's weights replace the model's, with a warning if the run was idle."""
         run = Run.of(context.run)
         anchors = self._shared_state.anchors
-        model_differs = partial(differs, parameters, self._backend, run, anchors)
-        state = resumed_state(context.poller, context.learner, self._clock.wall(), model_differs)
-        if state:
-            where = shown_address(self._store)
-            self._emit(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
+        model_differs = cache(partial(differs, parameters, self._backend, run, anchors))
+        held = rounds_held(anchors)
+        if self._existing is not None and (
+            state := resumed_state(
+                context.poller, context.learner, self._clock.wall(), model_differs
+            )
+        ):
+            self._emit(RunResumed(mailbox=shown_address(self._store), round=held, state=state))
+        elif self._request.gate is not None and model_differs():
+            inform(weights_replaced(held))

@@ -3,7 +3,6 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import override
 
 from gradientmail.core import running_node as core
@@ -150,7 +149,6 @@ class RunningNode(core.RunningNode):
     @override
     async def _takes_commits(self) -> bool:
         """Judge by the ledger. Only commits that hold the model's training may replace it."""
-        await self._look_for_lost_run()
         self.outcome = self.outcome_without_nan(
             self._reason, has_moved_unseen=self._has_moved_unseen
         )
@@ -178,13 +176,6 @@ class RunningNode(core.RunningNode):
             self.learner.discard_steps()
             return outcome_of(self.holdings(reason))
         return outcome
-
-    async def _look_for_lost_run(self) -> None:
-        """Check again for a manifest that was missing, since the user may have restored it."""
-        identity = self.syncer.connection.identity
-        if identity.is_lost:
-            with suppress(Exception):
-                await self._executors.call(identity.confirm(), AFTER_SIGNAL_CALL_SECONDS)
 
     async def _await_last_round(self, reason: StopReason, warn: Callback) -> None:
         """Wait until the run is over, unless commits stop arriving or a signal is received."""

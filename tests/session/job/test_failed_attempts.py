@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -129,7 +130,7 @@ def test_a_node_that_dies_while_it_removes_the_run_blocks_no_other(monkeypatch):
     store = gm.open_mailbox("run")
     run_id = asyncio.run(failed_attempt.Exchange(store).manifest()).run_id
     asyncio.run(store.put_if_absent(job_mark_key(run_id, "removing-0"), b""))
-    monkeypatch.setattr(failed_attempt, "STALLED_SECONDS", 0.1)
+    monkeypatch.setattr(failed_attempt, "TURN_SECONDS", 0.1)
     assert held(2) == [2, 2]
 
 
@@ -157,3 +158,28 @@ def test_a_creator_joins_although_no_listing_shows_its_description_yet():
     store = Lagging()
     gm.Session({"weights": np.zeros(2, np.float32)}, store, algorithm=RARE_ROUNDS).close()
     assert len(asyncio.run(gm.MemoryMailbox.list(store, "starts/jobs/"))) == 1
+
+
+def test_a_join_that_replaces_the_weights_says_so(caplog):
+    caplog.set_level(logging.INFO, "gradientmail")
+    with join(1)[0]:
+        held(1, learner_id="equal")
+        assert "weights were replaced" not in caplog.text
+        held(2)
+        assert "weights were replaced" in caplog.text
+
+
+def test_an_attempt_at_a_forks_new_job_fixes_nothing_but_the_forked_weights():
+    often = gm.DiLoCo(sync_every=1, fragments=1, overlap_steps=0)
+    with join(1, algorithm=often)[0] as session:
+        session.step(samples=1)
+    Path("run").rename("parent")
+    assert main(["fork", "parent", "run", "--new-job"]) == 0
+    with pytest.raises(IndexError), join(2, algorithm=gm.DiLoCo.auto(total_samples=5))[0]:
+        raise IndexError
+    session, weights = join(3, algorithm=gm.DiLoCo.auto(total_samples=1))
+    with session:
+        assert weights.tolist() == [1, 1]
+        session.step(samples=1)
+    assert session.progress == 1
+    assert main(["verify", "run"]) == 0

@@ -6,6 +6,7 @@ It exists before the node has found a run, since the node that creates a run nee
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from random import Random
 
 from gradientmail.core.exchange import layout
@@ -97,6 +98,8 @@ class NodeConnection:
         """Set when the node leaves cleanly."""
         self._poller: RunPoller | None = None
         """The node's view of its run; None until it holds the run's parameters."""
+        self.has_joined = False
+        """Until this is set, the node may still turn to another run."""
 
     def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
         """Wrap the mailbox, so that failing calls are retried."""
@@ -175,12 +178,13 @@ class NodeConnection:
         is_doubted = (
             self._lease.had_vanished or not is_held or self._shared_state.failure is not None
         )
-        if poller is not None and is_doubted and not await self.identity.confirm():
+        if poller and self.has_joined and is_doubted and not await self.identity.confirm():
             # Delete this node's objects, which the new run would mistake for its own.
             rounds = range(poller.next_round, self._shared_state.publishing + 1)
-            await self.exchange.delete(
-                layout.snapshot_key(round_number, learner) for round_number in rounds
-            )
+            with suppress(ProtocolError):  # those of a failed attempt were deleted with it
+                await self.exchange.delete(
+                    layout.snapshot_key(round_number, learner) for round_number in rounds
+                )
             await self._lease.release()
             return False
         if is_held:
@@ -197,7 +201,7 @@ class NodeConnection:
         return False
 
     def _on_replaced(self) -> None:
-        """The mailbox holds another run. The next renewal of the lease cleans up."""
+        """The run is gone. The next renewal of the lease cleans up."""
         self._fall_silent(ProtocolError(REPLACED))
         self.renewer.check()
 

@@ -138,7 +138,7 @@ async def close_round(
     # 4. Record
     ours = record_of(collected, step, stored, attachments)
     if not await parts.identity.confirm(commit_log.history.get(number - 1)):
-        return  # the run was deleted, and the mailbox holds another one
+        return  # the run was deleted
     record = await context.poller.ending.commit(ours)
     if record is None:  # the run has ended before this round
         await context.exchange.delete(sorted(_payload_keys(ours)))

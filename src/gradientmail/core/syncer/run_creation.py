@@ -182,7 +182,7 @@ class InitialUpload:
                 if ref.key not in uploaded:
                     await self._payloads.store(await self._seal(index))
             stored = await store_manifest(refs)
-        await self._tidy({ref.key for ref in stored.init})
+        await self._tidy(stored)
         layouts = [fragment.theta for fragment in fragments]
         return stored, list(map(self._payloads.hold, refs, self._draft.buffers, layouts))
 
@@ -196,9 +196,12 @@ class InitialUpload:
         for index in range(len(refs)):
             await self._payloads.store(await self._seal(index))
 
-    async def _tidy(self, used: set[str]) -> None:
-        initial_keys = filter(_is_init, await self._exchange.keys(layout.BLOBS_INIT))
-        await self._exchange.delete(key for key in initial_keys if key not in used)
+    async def _tidy(self, stored: Manifest) -> None:
+        initial_keys = set(filter(_is_init, await self._exchange.keys(layout.BLOBS_INIT)))
+        unused = initial_keys - {ref.key for ref in stored.init}
+        # During a pause of this node, another run may have taken the place of this one.
+        if unused and await self._exchange.manifest() == stored:
+            await self._exchange.delete(sorted(unused))
 
 
 async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:

@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from gradientmail.core.exchange import layout
+from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.lease_book import KEPT_SECONDS
 from gradientmail.core.exchange.records import Beat
@@ -23,8 +23,10 @@ USUAL_TIMEOUT = 120.0
 class Liveness:
     """Detects live nodes by comparing a run's heartbeats and claims with those seen first."""
 
-    def __init__(self, exchange: Exchange) -> None:
+    def __init__(self, exchange: Exchange, *, only_training: bool = False) -> None:
+        """With ``only_training``, ignore dedicated aggregators, and the claims that they make."""
         self._exchange = exchange
+        self._only_training = only_training
         self._first: set[str] = set()
         self._ignored: set[str] = set()
 
@@ -41,7 +43,10 @@ class Liveness:
 
     async def signs(self) -> set[str]:
         """Return the keys of the heartbeats, and of the claims, which each commit adds to."""
-        beats = filter(layout.parse_beat_key, await self._exchange.keys(layout.LEASES))
+        beats = set(filter(layout.parse_beat_key, await self._exchange.keys(layout.LEASES)))
+        if self._only_training:
+            mergers = tuple(map(layout.beats_prefix, filter(node_ids.is_merger, _holders(beats))))
+            return {key for key in beats - self._ignored if not key.startswith(mergers)}
         return {*beats, *await self._exchange.keys(layout.CLAIMS)} - self._ignored
 
     async def watch(self, tell: Callable[[str], None] = inform) -> list[str]:

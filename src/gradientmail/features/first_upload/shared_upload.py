@@ -18,7 +18,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.fields import annotated, sequence
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import MANIFEST_LIMIT, Record, Ref
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, Manifest, Record, Ref
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.syncer.run_creation import Draft, InitialUpload
 from gradientmail.core.syncer.run_discovery import reporting
@@ -199,7 +199,7 @@ class SharedUpload(InitialUpload):
                     await upload.upload(await self._seal(index))
 
     @override
-    async def _tidy(self, used: set[str]) -> None:
+    async def _tidy(self, stored: Manifest) -> None:
         if self._is_shared:
             await self._part_in(()).clear()
-        await super()._tidy(used)
+        await super()._tidy(stored)

@@ -7,7 +7,7 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
-from gradientmail.events import MailboxCaution, TaskFailed
+from gradientmail.events import TaskFailed
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import RoundRecord
@@ -45,8 +45,7 @@ def test_the_old_nodes_stop_and_leave_the_new_run_alone(pause, late) -> None:
     run_virtual(main, limit_seconds=5000)
 
 
-@pytest.mark.full_size
-def test_a_node_whose_run_was_deleted_but_not_replaced_warns_and_trains_on() -> None:
+def test_a_node_whose_run_was_deleted_commits_nothing_more() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
         node = world.node("a")
@@ -54,11 +53,10 @@ def test_a_node_whose_run_was_deleted_but_not_replaced_warns_and_trains_on() -> 
         await node.train(20)
         await asyncio.sleep(5)
         await wipe(world)
-        await node.train(200)
-        assert node.learner.rounds_seen > 50
-        told, *_ = happened(node, MailboxCaution)
-        assert "manifest.json is gone" in str(told)
-        await node.close()
+        with pytest.raises(ProtocolError, match="was deleted"):
+            await node.train(200)
+        assert not await world.archive.list("rounds/")
+        await node.kill()
 
     run_virtual(main, limit_seconds=5000)
 
@@ -178,7 +176,7 @@ def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run(
     run_virtual(main, limit_seconds=5000)
 
 
-def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile() -> None:
+def test_an_old_node_commits_nothing_while_the_next_run_is_being_created() -> None:
     class Slow(WrappedMailbox):
         async def around(self, call, act):
             await asyncio.sleep(30 * (call.key.startswith("blobs/init/") and call.sent > 0))
@@ -192,8 +190,9 @@ def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile()
         await old.train(20)
         await asyncio.sleep(5)
         await wipe(world)
-        error, _ = await asyncio.gather(new.join(), old.train(20), return_exceptions=True)
-        assert "one of its nodes still writes there" in str(error)
+        joined, error = await asyncio.gather(new.join(), old.train(20), return_exceptions=True)
+        assert (joined, type(error)) == (None, ProtocolError)
+        assert not await world.archive.list("rounds/")
         await asyncio.gather(old.kill(), new.kill())
 
     run_virtual(main, limit_seconds=5000)

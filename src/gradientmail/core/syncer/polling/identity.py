@@ -1,4 +1,4 @@
-"""Detects that a run was deleted, and that another one was created in its place.
+"""Detects that a run was deleted, whether or not another one was created in its place.
 
 The manifest, which lists a run's tensors and options, identifies it but is large. So a node reads
 it again only if its lease has vanished, or a record is not the one that it expects. Until the node
@@ -12,10 +12,10 @@ from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.errors import ProtocolError
 from gradientmail.events import Event, MailboxCaution
 
-REPLACED = "this session's run was deleted, and another run was created in its place"
+REPLACED = "this session's run was deleted, or replaced by another run"
 DAMAGED = MailboxCaution(
     subject="damage",
-    detail="the run's manifest.json is gone or damaged, so no node can join or load the run",
+    detail="the run's manifest.json is damaged, so no node can join or load the run",
     advice="restore it from a copy, or save the model after this session and start a new run",
 )
 
@@ -26,35 +26,40 @@ class RunIdentity:
     def __init__(
         self, exchange: Exchange, emit: Callable[[Event], None], on_replaced: Callable[[], None]
     ) -> None:
-        """``on_replaced`` is called whenever a check finds another run."""
+        """``on_replaced`` is called once the run is lost."""
         self._exchange = exchange
         self._emit = emit
         self._on_replaced = on_replaced
         self._witness: RoundRecord | None = None
         """A record that was in the mailbox together with this run's manifest."""
         self.is_lost = False
-        """Whether the last check has found no manifest, or that of another run."""
+        """Whether the mailbox no longer holds the run. That is final."""
 
     async def confirm(self, known: RoundRecord | None = None) -> bool:
-        """Return False if the mailbox holds another run.
+        """Return False if the mailbox holds no run, or another one.
 
         Once the manifest has matched, the committed record ``known`` is remembered. Later calls
         that pass a record check the remembered one instead of the manifest. A newer record would
-        prove nothing: this node may have written it into a new run. Without a manifest, the node
-        warns and continues.
+        prove nothing: this node may have written it into a new run. If the manifest is damaged, the
+        node warns and continues.
         """
+        if self.is_lost:
+            return False
         witness = self._witness if known is not None else None
         if witness is not None and witness == await self._exchange.readable_round(witness.round):
             return True
         try:
             found = await self._exchange.manifest()
-            self.is_lost = found is None or found.run_id != self._exchange.run_id
         except ProtocolError:
-            found = None
-        if found is None:
             self._emit(DAMAGED)
-        elif found.run_id != self._exchange.run_id:
-            self._on_replaced()
-            return False
+        else:
+            if found is None or found.run_id != self._exchange.run_id:
+                self.note_lost()
         self._witness = known or self._witness
-        return True
+        return not self.is_lost
+
+    def note_lost(self) -> None:
+        """Record that the run is gone, and stop the node."""
+        if not self.is_lost:
+            self.is_lost = True
+            self._on_replaced()
