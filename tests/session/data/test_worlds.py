@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from tests.node.syncer.worlds import World, happened
 from tests.simulator.faults import FaultyMailbox
+from tests.simulator.quotas import Account
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
@@ -48,7 +49,7 @@ class Loop:
             lease_every=60,
             lease_timeout=120,
             connection=connection,
-            wrap=lambda view: FaultyMailbox(view, fleet.on_request),
+            wrap=lambda view: fleet.wrap(FaultyMailbox(view, fleet.on_request)),
             model={f"w{number}": np.zeros(2, np.float32) for number in range(4)},
             change=move,
         )
@@ -97,7 +98,7 @@ class Loop:
                 return
             news = [grant_queue.bell.get() for _ in range(grant_queue.bell.qsize())]
             await asyncio.sleep(0.05)
-            silent = 0.0 if news else silent + 0.05
+            silent = 0.0 if news or self.node.shared_state.is_holding_back else silent + 0.05
 
     async def kill(self):
         self.task.cancel()
@@ -118,6 +119,7 @@ class Fleet:
         self.loops = []
         self.requests = Counter()
         self.loses_answers = False
+        self.wrap = lambda mailbox: mailbox
         self.written = set()
 
     def on_request(self, operation, key):
@@ -249,6 +251,18 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
     first, second = (loop.read for loop in fleet.loops)
     assert second[:28] == first[160:]
     assert not set(first[:160]) & set(second)
+
+
+def test_eight_nodes_that_wait_for_a_quota_repeat_next_to_nothing():
+    async def story():
+        for number in range(8):
+            fleet.start(f"n{number}", step_seconds=0.2, batch=1)
+
+    fleet = Fleet(800, fragments=3)
+    fleet.wrap = Account(has_headers=False).wrap
+    covered, repeats = fleet.run(story)
+    assert covered > 0.97
+    assert repeats < 0.03
 
 
 def test_nodes_train_through_an_outage_and_are_dealt_to_again():

@@ -8,7 +8,6 @@ and a round lasts at least ``ROUND_POLLS`` polls, so the sync interval grows too
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable, Buffer, Callable
 
 from gradientmail.core.exchange import layout
@@ -109,20 +108,32 @@ class PacedMailbox(WrappedMailbox):
 
     async def _await_turn(self, call: Call, *, is_read: bool) -> None:
         """A lease must not expire meanwhile. So only its listings wait, since polls make many."""
-        if not call.key.startswith(layout.LEASES):
-            await self._await_place_in_queue(is_read=is_read)
-        elif call.operation == "list":
-            await self._await_budget(self._settings.lease_every / 4, is_read=is_read)
-
-    async def _await_place_in_queue(self, *, is_read: bool) -> None:
-        arrived_at = self._clock.now()
         self._budget.state.waiting += 1
         try:
-            async with self._queues[is_read]:
-                self._tell(self._clock.now() - arrived_at + self._budget.wait(is_read=is_read))
-                await self._await_budget(math.inf, is_read=is_read)
+            if not call.key.startswith(layout.LEASES):
+                await self._wait_in_queue(is_read=is_read)
+            elif call.operation == "list":
+                await self._wait_behind_queue(self._settings.lease_every / 4)
         finally:
             self._budget.state.waiting -= 1
+
+    async def _wait_in_queue(self, *, is_read: bool) -> None:
+        arrived_at = self._clock.now()
+        async with self._queues[is_read]:
+            self._tell(self._clock.now() - arrived_at + self._budget.wait(is_read=is_read))
+            while (wait := self._budget.wait(is_read=is_read)) > EXACTNESS:
+                await self._clock.sleep(min(wait, LOOK_SECONDS))
+
+    async def _wait_behind_queue(self, most: float) -> None:
+        """Let the queued calls go first, or a node's listings could use up all of its share."""
+        ends = self._clock.now() + most
+        while True:
+            is_behind = self._queues[False].locked()
+            wait = LOOK_SECONDS if is_behind else self._budget.wait(is_read=False)
+            wait = min(wait, ends - self._clock.now())
+            if wait <= EXACTNESS:
+                return
+            await self._clock.sleep(min(wait, LOOK_SECONDS))
 
     def _tell(self, seconds: float) -> None:
         """Log the first long wait, the second, the fourth and so on."""
@@ -130,14 +141,6 @@ class PacedMailbox(WrappedMailbox):
             self._long_waits += 1
             if is_due(self._long_waits):
                 inform(f"a request waits {seconds:.0f} s, to keep the run within its request quota")
-
-    async def _await_budget(self, most: float, *, is_read: bool) -> None:
-        ends = self._clock.now() + most
-        while True:
-            wait = min(self._budget.wait(is_read=is_read), ends - self._clock.now())
-            if wait <= EXACTNESS:
-                return
-            await self._clock.sleep(min(wait, LOOK_SECONDS))
 
     def _slow_down(self, error: Throttled) -> None:
         """Double the poll interval, and so the duration of rounds that last only a few polls."""
