@@ -360,6 +360,13 @@ def test_a_slow_link_sets_the_period_if_the_run_gains_from_its_node(others, uplo
     assert period_limit(found[-1]) == f"n{others}'s uplink"
 
 
+def test_a_third_node_counts_from_the_start_if_it_needs_under_two_hundred_steps():
+    traffic = Traffic(deltas=1, read=1, stored=1, fragments=3, largest=1 / 3)
+    quick = Capacity(step=1.0)
+    learners = {"a": quick, "b": quick, "home": replace(quick, uplink=1 / 170)}
+    assert choose(traffic, learners, [], shortest=None, out=["home"]).counted == learners.keys()
+
+
 @pytest.mark.full_size
 def test_rounds_include_the_slower_link_when_no_link_can_keep_a_fixed_period():
     options = DiLoCo(16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)

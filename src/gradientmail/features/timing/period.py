@@ -55,6 +55,9 @@ FEWEST_STEPS = 2
 """In the shortest period, a fragment trains for one step and travels for one."""
 AMPLE_STEPS = 16
 """In a period of this many steps, the step in which a fragment travels hardly counts."""
+TOLERATED_STEPS = 100
+"""In choosing whom to wait for, any shorter period counts as this one, since a learner that is left
+out trains for nothing. It shrinks in proportion for a run below ``SHORTEST_RUN``."""
 EGRESS_SHARE = 0.03
 """In a bucket, a run gives up this share of its gain for less egress: up to 200 steps a period."""
 HEADROOM = 1 / 8
@@ -243,9 +246,9 @@ def choose(
     counted = [learner for learner in needed if needed[learner] <= longest_allowed]
     counted.sort(key=lambda learner: (needed[learner], learner))
     if is_adaptive:
-        # The objective overrates the shortest periods, so no learner is left out for them.
-        ample = AMPLE_STEPS * quickest_step
-        at_least = {learner: max(needed[learner], ample) for learner in counted}
+        # The objective overrates short periods, so no learner is left out for them.
+        tolerated = max(TOLERATED_STEPS * min(length / SHORTEST_RUN, 1), AMPLE_STEPS)
+        at_least = {learner: max(needed[learner], tolerated * quickest_step) for learner in counted}
         counted = _worth_waiting_for(at_least, speeds, halving_period, out)
     learning = (*prices, *(limit for learner in counted for limit in own_limits[learner]))
     for_delay = 0.0
