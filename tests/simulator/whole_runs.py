@@ -40,6 +40,7 @@ from gradientmail.utils.clock import at_once, inline
 from gradientmail.utils.loop_thread import LoopThread
 
 LIMIT_SECONDS = 5000.0
+REPORT_EVERY = 100
 BATCH = 2
 TENSORS = 3
 FIRST = "first"
@@ -453,15 +454,16 @@ def main(arguments=None, say=sys.stdout.write):
     chosen = parser.parse_args(arguments)
     failed = 0
     gc.freeze()  # or each collection would go through all of PyTorch
-    for seed in range(chosen.first, chosen.first + chosen.count):
+    for done, seed in enumerate(range(chosen.first, chosen.first + chosen.count), 1):
         plan = plan_of(seed)
         if chosen.verbose:
             say(f"{plan}\n")
         if problems := problems_of(plan, say if chosen.verbose else None):
             failed += 1
             say(f"{parser.prog} --first {seed} --count 1  # {'; '.join(problems)}\n")
+        if done % REPORT_EVERY == 0 or done == chosen.count:
+            say(f"{done} runs, {failed} failed\n")
     gc.unfreeze()
-    say(f"{chosen.count} runs, {failed} failed\n")
     return 1 if failed else 0
 
 
