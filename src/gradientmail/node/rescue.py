@@ -44,7 +44,7 @@ _WORDS = {
     ),
     Outcome.RUN_LOST: (
         "this session's run was deleted or replaced by another run",
-        "Load the file and train on in a new mailbox",
+        "Restart the node to join a new run there, or load the file and train on in a new mailbox",
     ),
     Outcome.DIVERGED: (
         "the job's steps gave NaN or infinity again and again",
