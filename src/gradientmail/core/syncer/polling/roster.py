@@ -44,6 +44,8 @@ class Roster:
         """The time at which the first lease of another node may expire."""
         self._left_over: dict[str, int | None] = {}
         """By learner, the newest heartbeat of each leftover lease."""
+        self.flushed: dict[str, set[str | None]] = {}
+        """For each other learner whose last snapshot was final, its heartbeats' tokens since."""
 
     def find_left_over(self, keys: Iterable[str], records: Collection[RoundRecord]) -> None:
         """Find the leases that are not new, and whose learners are in none of the last rounds.
@@ -97,10 +99,16 @@ class Roster:
 
     def observe_round(self, record: RoundRecord) -> None:
         """Note a round's learners, whose leases are evidently not left over."""
-        if not self._left_over:
-            return
         for part in record.participants:
             self._left_over.pop(part.learner, None)
+            if part.final and part.learner != self._learner:
+                self.flushed.setdefault(part.learner, set())
+            else:
+                self.flushed.pop(part.learner, None)
+
+    def restarted(self) -> set[str]:
+        """Return the learners whose lease has passed to another process since their flush."""
+        return {learner for learner, tokens in self.flushed.items() if len(tokens) > 1}
 
     def silent_beats(self) -> list[str]:
         """Return the keys of other nodes' heartbeats that are old enough to delete."""

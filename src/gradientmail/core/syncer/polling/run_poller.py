@@ -90,6 +90,7 @@ class RunPoller:
         """The round that this node closes, if no other node has claimed it."""
         self.agenda = Agenda()
         self._leases_listed_at = -math.inf
+        self._tokens_read_at = -math.inf
         self._leases_listed_in = 0
         """The round that was open at the last listing of the leases."""
         self._snapshots_asked_at: dict[int, float] = {}
@@ -203,6 +204,24 @@ class RunPoller:
         # which.
         every = self._settings.lease_timeout if beat is None else beat.every or 0.0
         self.roster.book.allow(learner, beat_number, 2 * every)
+
+    async def _look_for_restarts(self) -> None:
+        """Read a flushed learner's heartbeat at once, and again after each listing of the leases.
+
+        A restart between two listings may leave the same keys, so only the token shows it.
+        """
+        is_listed = self._tokens_read_at < self._leases_listed_at
+        self._tokens_read_at = self._leases_listed_at
+
+        async def read(learner: str, tokens: set[str | None]) -> None:
+            number = self.roster.book.newest_beat(learner)
+            if number and (beat := await self._exchange.beat(layout.beat_key(learner, number))):
+                tokens.add(beat.token)
+
+        flushed = self.roster.flushed.items()
+        await asyncio.gather(
+            *(read(learner, tokens) for learner, tokens in flushed if is_listed or not tokens)
+        )
 
     async def look_for_newcomers(self) -> None:
         """List the leases if their last listing was over a poll before the open round began."""
@@ -339,6 +358,8 @@ class RunPoller:
         for round_number in self._sought_rounds():
             if self._is_due(self._snapshots_due(round_number)):
                 await self._poll_snapshots(round_number)
+        if self.is_aggregator and self.roster.flushed:
+            await self._look_for_restarts()
 
     async def _poll_snapshots(self, round_number: int) -> None:
         now = self._clock.now()
