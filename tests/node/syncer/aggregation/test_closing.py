@@ -21,6 +21,7 @@ from tests.simulator.world import SimulatedNode, train_together
 from gradientmail.core.syncer.aggregation.collector import judge
 from gradientmail.events import SnapshotRejected
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import SnapshotRecord
 
 # In a world
@@ -215,6 +216,35 @@ def test_a_quorum_needs_a_flushed_learner_that_has_left_and_is_back() -> None:
         assert world.archive.rounds() == before
         await a.kill()
         await restarted.kill()
+
+    run_virtual(main, limit_seconds=5000)
+
+
+def test_so_it_does_if_no_listing_of_the_leases_has_shown_the_learner_gone() -> None:
+    async def main() -> None:
+        world = World(DiLoCo(sync_every=8, fragments=1, quorum_size=2))
+        a = world.node("a")
+        b = world.node("b", wrap=Unelectable)
+        await a.join()
+        await b.join()
+        plant_snapshot(world.archive, 0, "b", delta_payload(world.archive, 0), final=True)
+        await a.train(56)
+        await b.kill()
+        restarted = world.node("b", wrap=Unelectable)
+        await restarted.join()
+        await a.train(16)
+        before = world.archive.rounds()
+        assert 5 <= before < 16
+        await a.train(100)
+        assert world.archive.rounds() == before
+        await a.kill()
+        await restarted.kill()
+
+    class Unelectable(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key.startswith("claims/"):
+                await asyncio.Event().wait()
+            return await act()
 
     run_virtual(main, limit_seconds=5000)
 

@@ -207,7 +207,7 @@ class SnapshotWaiter:
                 finals = {part.learner for part in record.participants if part.final}
                 flushed |= finals if number in history else finals - self._have_left
             flushed.difference_update(one.learner for one in record.participants if not one.final)
-        self._have_left |= flushed - self._poller.roster.live
+        self._have_left |= (flushed - self._poller.roster.live) | self._poller.roster.restarted()
         return set(self._poller.roster.live - flushed)
 
     def _missing(self, collector: Collector) -> set[str]:
