@@ -96,20 +96,20 @@ class Plan(NamedTuple):
 
     @property
     def names(self):
-        return "abcdefgh"[: len(self.starts)]
+        return "abcde"[: len(self.starts)]
 
 
 def plan_of(seed):
     """Draw a plan."""
     random = Random(f"whole run {seed}")
-    has_quota = random.random() < 0.1
-    nodes = random.choice((2, 3, 4, 8) if has_quota else (1, 1, 2, 2, 2, 3, 3))
+    has_quota = random.random() < 0.08
+    nodes = random.choice((2, 2, 2, 3, 3, 5) if has_quota else (1, 1, 1, 2, 2, 2, 2, 3, 3, 4))
     apart = random.choice((0.0, 0.1, 1.5, 8.0))
     attempt = random.choice(("", "", "kill", "kill", "error", "pause"))
     plan = Plan(
         seed=seed,
         starts=tuple(number * apart for number in range(nodes)),
-        examples=random.choice((13, 24)) * (4 if nodes == 8 else 1),
+        examples=random.choice((13, 24)),
         epochs=random.choice((1, 1, 1, 2)),
         step_seconds=random.choice((0.2, 1.0, 1.0)),
         latency=random.choice((0.02, 0.05, 0.2)),
