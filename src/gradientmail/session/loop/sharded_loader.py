@@ -138,15 +138,26 @@ class BatchReader[T]:
             self._uncounted -= 1
             self._loader_shard.count_batch()
 
-    def put_back(self, batches: int, *, restarts: bool) -> None:
-        """Undo the last draws. If it ``restarts``, an unsharded loader begins its pass again."""
-        if not isinstance(self._loader_shard, StreamShard):  # a stream cannot go back
-            self._uncounted = max(self._uncounted - batches, 0)
+    def put_back(self, batches: int, *, restarts: bool) -> int:
+        """Undo the last draws, and return how many of them the next pass would get again.
+
+        If it ``restarts``, an unsharded loader begins its pass again.
+        """
+        can_go_back = not isinstance(self._loader_shard, StreamShard)
+        undone = min(batches, self._uncounted) if can_go_back else 0
+        self._uncounted -= undone
         if batches:
             self.sizes.put_back()
         if restarts:
             self._batches = iter(())
             self._drawn = 0
+        return undone
+
+    def take_again(self, batches: int) -> None:
+        """Count this many of the batches that were put back, without loading them again."""
+        if self._loader_shard is not None and self._loader_shard.is_dealt:
+            self._uncounted += batches
+            self.count()
 
     def epochs_ahead(self, *, of_last: bool = False) -> int | None:
         """Return by how many epochs the next batch, or the last one, is ahead of this pass.

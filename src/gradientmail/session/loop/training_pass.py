@@ -41,6 +41,8 @@ class TrainingPass:
         self.steps = 0
         self._is_in_iteration = False
         self._has_dropped = False
+        self._put_back = 0
+        """The batches that ``close`` has given back to the reader."""
         self.ends_in_short_batch = False
         """Whether the script has left the pass at the short batch, with or without a step."""
         self._length_reads = reader.length_reads
@@ -55,8 +57,13 @@ class TrainingPass:
         script = self._loop.script
         if self.steps or self._has_dropped or (self._is_in_iteration and script.hooks.stepped):
             return True
+        return self.is_complete and self._trains_without_steps
+
+    @property
+    def _trains_without_steps(self) -> bool:
+        """Whether a whole pass is training even if no optimizer has stepped in it."""
         accumulates = self.batches < (self.reader.accumulation or 0)
-        return self.is_complete and (accumulates or script.schedulers.have_moved())
+        return accumulates or self._loop.script.schedulers.have_moved()
 
     @property
     def was_left_early(self) -> bool:
@@ -112,7 +119,8 @@ class TrainingPass:
 
     def extend(self) -> bool:
         """If this pass ends the job, wait for the run. Return True if it needs one more step."""
-        if not (self.is_last and self.has_trained and self.clock.goes_on()):
+        is_training = self.has_trained or self._trains_without_steps
+        if not (self.is_last and is_training and self.clock.goes_on()):
             return False
         self.is_missed = self._ends_by_data = False
         self.is_shortened = True
@@ -219,11 +227,16 @@ class TrainingPass:
             untrained = clock.pattern.open
         clock.add_iterations(-untrained)
         if not clock.is_idle:
-            self.reader.put_back(untrained, restarts=not has_trained)
+            self._put_back = self.reader.put_back(untrained, restarts=not has_trained)
         self._check_length_reads()
         self.reader.end_pass(self.iterations if self.is_complete else None)
         clock.end_pass(is_whole=self.is_complete and has_trained)
         return has_trained
+
+    def count_as_trained(self) -> None:
+        """After ``close``, count a pass without a step and its examples after all."""
+        self.clock.add_iterations(self.iterations)
+        self.reader.take_again(min(self._put_back, self.iterations))
 
     def _check_length_reads(self) -> None:
         """Warn if the script may look for the last batch by ``len(loader)``.
