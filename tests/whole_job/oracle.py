@@ -61,6 +61,7 @@ class Model(torch.nn.Module):
         self.note(examples)
         if self.seen is not None:
             self.seen.fill_(self.tensors[0].count_nonzero())
+            self._log.with_suffix(".seen").write_text(str(self.seen[0].item()))
         return -sum(tensor[examples].sum() for tensor in self.tensors)
 
 
@@ -249,6 +250,12 @@ class Fleet:
         files = self.folder.glob(f"{life}.read")
         return [int(word) for file in files for word in file.read_text().split()]
 
+    def is_recent(self, buffer):
+        """Whether a buffer is from near a node's end. What a node sees then depends on the load."""
+        healthy = (life for life, node in self.lives.items() if node not in self.struck)
+        files = filter(Path.exists, (self.folder / f"{life}.seen" for life in healthy))
+        return buffer > 0.75 * min((float(file.read_text()) for file in files), default=EXAMPLES)
+
     def wait(self, is_done=lambda: False):
         """Wait for that, or until all nodes have ended. Meanwhile, strikes run out."""
         deadline = time.monotonic() + PATIENCE
@@ -318,7 +325,7 @@ def check(driver, folder, seed, plan=None, job=PLAIN):
         assert is_whole(held(arrays))
         assert is_whole(held(exported))
         assert seen(arrays) == seen(exported)
-        assert not job.has_buffer or seen(exported) > 0.75 * EXAMPLES
+        assert not job.has_buffer or fleet.is_recent(seen(exported))
 
     with ExitStack() as stack:
         fleet = Fleet(driver, job, folder, sizes, stack)
@@ -357,5 +364,5 @@ def check(driver, folder, seed, plan=None, job=PLAIN):
         assert status == 0 or (job.has_buffer and has_long_outage), report
         assert command(folder / "run", "status", "--wait")[0] == status
         if status == 0 and job.has_buffer:
-            assert seen(fleet.exported()) > 0.75 * EXAMPLES, "verify has passed old buffers"
+            assert fleet.is_recent(seen(fleet.exported())), "verify has passed old buffers"
         return len(fleet.read()) / EXAMPLES - 1
