@@ -75,7 +75,9 @@ def timeouts_in(path):
     code = path.read_text("utf-8")
     names = re.findall(r"^(\w*_SECONDS|[A-Z_]*TIMEOUTS?) =", code, re.MULTILINE)
     constants = {f"{module}:{name}" for name in names}
-    limits_wait = re.search(r"timeout[=(]|(lease|stop)_timeout|\.timeout\b|max_wait|\.wait_for\(|Patience\(", code)
+    limits_wait = re.search(
+        r"timeout[=(]|(lease|stop)_timeout|\.timeout\b|max_wait|\.wait_for\(|Patience\(", code
+    )
     return constants or ({module} if limits_wait else set())
 
 
