@@ -2,6 +2,7 @@
 
 import pytest
 from tests.simulator.whole_runs import Plan, Strike, plan_of, problems_of
+from tests.sizes import full_size
 
 PLANS = {
     "nodes wait for a dead attempt": Plan(starts=(0.0, 3.0, 6.0), attempt="kill"),
@@ -22,6 +23,16 @@ def pytest_generate_tests(metafunc):
 @pytest.mark.parametrize("name", PLANS)
 def test_the_first_minutes_change_no_result(name):
     assert problems_of(PLANS[name]) == []
+
+
+@pytest.mark.one_case
+@pytest.mark.parametrize("kind", ["pause", "outage", "kill"])
+@pytest.mark.parametrize("number", [23, *full_size(*range(1, 23), *range(24, 45))])
+def test_the_node_that_replaces_an_attempt_may_stall_at_any_request(kind, number):
+    """At request 23 it deletes the attempt's objects, whose keys the next run uses too."""
+    strike = Strike("a", number, kind, seconds=75.0, is_after=kind != "outage")
+    plan = Plan(starts=(0.0, 3.0), examples=6, attempt="kill", strikes=(strike,))
+    assert problems_of(plan) == []
 
 
 def test_a_random_life_ends_with_every_example(seed):
