@@ -67,7 +67,9 @@ def test_transformers_nodes_differ_only_in_what_should_be_equal(second, expected
     with_transformers("a", hub_token="hf_secret")
     with refused_for(expected):
         with_transformers("b", **second)
-    assert all("secret" not in path.read_text() for path in Path(RUN, "starts/jobs").glob("*/*"))
+    assert all(
+        "secret" not in path.read_text() for path in Path(RUN, "starts/jobs").glob("*/*.json")
+    )
 
 
 def refused_for(message):

@@ -354,7 +354,7 @@ def test_a_checkpoint_and_a_job_without_settings_are_accepted():
             origin = json.loads(path.read_text())
             kept = origin.keys() - {"settings", "trained", "is_completed"}
             path.write_text(json.dumps({name: origin[name] for name in kept}))
-        for path in Path(RUN, "starts/jobs").glob("*/*"):
+        for path in Path(RUN, "starts/jobs").glob("*/*.json"):
             Path(RUN, "starts/jobs", "a" * 32).touch()
             path.unlink()
 

@@ -274,7 +274,7 @@ def test_a_finished_trial_on_a_subset_refuses_the_full_data():
 
 def test_a_finished_loop_of_a_version_that_recorded_no_job_takes_any_length(tmp_path):
     result = finish_with(tmp_path, ROWS[:48])
-    for record in (tmp_path / JOBS).glob("*/*"):
+    for record in (tmp_path / JOBS).glob("*/*.json"):
         record.unlink()
     assert torch.equal(finish_with(tmp_path, ROWS[:48], epochs=5), result)
 
