@@ -31,6 +31,7 @@ from gradientmail.events.recipes import OuterMomentumOff
 from gradientmail.events.reporting import inform, shown_address
 from gradientmail.events.restarts import RunResumed, weights_replaced
 from gradientmail.features.admission.jobs import JobLog, Revision
+from gradientmail.features.admission.refusals import advising_to_start_over
 from gradientmail.features.diagnostics.costs import cost_warnings
 from gradientmail.features.diagnostics.nearby import other_runs
 from gradientmail.features.diagnostics.observers import observer
@@ -256,12 +257,15 @@ class Joiner(core.Joiner):
         if self._request.gate is not None:
             self._target = manifest
             self._guard.run_id = manifest.run_id
-        return in_the_runs_names(
-            parameters,
-            Manifest.of(manifest),
-            self._request.binding.buffers,
-            lambda: matching_run(manifest, parameters.schema, self._wanted, parameters.averaged),
-        )
+        with advising_to_start_over(shown_address(self._store)):
+            return in_the_runs_names(
+                parameters,
+                Manifest.of(manifest),
+                self._request.binding.buffers,
+                lambda: matching_run(
+                    manifest, parameters.schema, self._wanted, parameters.averaged
+                ),
+            )
 
     @override
     async def _new_fragments(

@@ -51,6 +51,8 @@ def project_sources() -> dict[str, Source]:
             name: file.relative_to(root) for name, file in own.items() if root in file.parents
         }
         ignored = _ignored_by_git(root, inside.values())
+        if inside.get("__main__") in ignored:  # then git says nothing about this project
+            ignored.clear()
         for name, path in inside.items():
             is_generated = path in ignored or any(part.startswith(".") for part in path.parts)
             with suppress(OSError, ValueError, SyntaxError):  # it may be deleted
@@ -61,7 +63,7 @@ def project_sources() -> dict[str, Source]:
 
 def _ignored_by_git(root: Path, paths: Iterable[Path]) -> set[Path]:
     """Return none outside a repository, or if git is not installed."""
-    command = ["git", "-C", str(root), "check-ignore", "--no-index", "--stdin", "-z"]
+    command = ["git", "-C", str(root), "check-ignore", "--stdin", "-z"]
     with suppress(OSError):
         if listed := b"\0".join(map(os.fsencode, paths)):
             git = subprocess.run(command, input=listed, capture_output=True, check=False)  # noqa: S603

@@ -77,6 +77,18 @@ def test_the_advised_change_continues_the_run_with_the_new_value(tmp_path):
         train(tmp_path, {"model": Model()})
 
 
+def test_each_value_has_to_be_named(tmp_path):
+    train(tmp_path, {"dropout": 0.1, "data": {"noise": 0.1}})
+    with pytest.raises(gm.RunConfigMismatch, match=r"config\.data\.noise is 0\.2"):
+        train(tmp_path, {"dropout": 0.2, "data": {"noise": 0.2}}, changes=["dropout", "data"])
+
+
+def test_another_model_is_told_how_to_start_over(tmp_path):
+    train(tmp_path, None)
+    with pytest.raises(gm.SchemaMismatch, match=r"To start over.*gm\.delete"):
+        gm.Session({"w": np.zeros(3, np.float32)}, tmp_path)
+
+
 def test_a_finished_run_answers_only_its_own_configuration(tmp_path):
     final = train(tmp_path, Model(), steps=6)
     with pytest.raises(gm.RunConfigMismatch, match="dropout"):
@@ -112,6 +124,11 @@ def declared(cfg):
 def test_a_declared_configuration_is_compared_by_its_leaves(one, other, part):
     for own, run in ((one, other), (other, one)):
         assert [each.part for each in differences(declared(own), declared(run))] == [part]
+
+
+def test_a_part_of_which_nothing_is_compared_may_be_none():
+    run = declared({"logger": {"project": "p", "entity": None}})
+    assert differences(declared({"logger": None}), run) == []
 
 
 def test_a_declared_configuration_brings_no_text_into_the_run():

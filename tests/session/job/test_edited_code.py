@@ -104,15 +104,18 @@ def test_a_run_without_a_length_takes_any_code(tmp_path):
     assert "several versions of task" in str(gm.status(tmp_path / "run"))
 
 
-def test_a_file_that_git_ignores_does_not_count(tmp_path):
+@pytest.mark.parametrize("case", ["generated", "tracked", "ignored project"])
+def test_only_a_file_that_git_ignores_beside_the_script_does_not_count(tmp_path, case):
     project = Project(tmp_path / "project")
     subprocess.run(["git", "init", "-q", project.folder], check=True)
-    Path(project.folder, ".gitignore").write_text("*.py\n")
+    if case == "tracked":
+        subprocess.run(["git", "-C", project.folder, "add", "task.py"], check=True)
+    Path(project.folder, ".gitignore").write_text(
+        "*.py" if case == "ignored project" else "task.py"
+    )
     project.run()
     project.edit()
-    assert project.run().returncode == 0
-    Path(project.folder, "train.py").write_text(TRAIN.replace("0.1", "0.2"))
-    assert "train.py has other code" in project.run().stderr
+    assert project.run().returncode == (case != "generated")
 
 
 def test_an_edit_while_the_first_node_loads_is_not_taken_for_its_code(tmp_path):

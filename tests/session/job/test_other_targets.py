@@ -191,6 +191,17 @@ def test_a_restart_is_refused_until_it_states_the_change(
     assert train(inputs, targets, changes=["data"]) == [1]
 
 
+def test_a_data_set_may_augment_by_its_epoch():
+    class ByEpoch(list):
+        def set_epoch(self, epoch):
+            self[:] = rows(features(0), features(1 + epoch) * 4**epoch)
+
+    first, later = ByEpoch(), ByEpoch()
+    first.set_epoch(0)
+    later.set_epoch(3)
+    assert differences(of_examples(later), of_examples(first)) == []
+
+
 def test_a_description_of_an_earlier_release_refuses_no_more_than_it_did():
     for kind in ("vectors", "scale of inputs"):
         ours, theirs = map(of_examples, REFUSED[kind](0))

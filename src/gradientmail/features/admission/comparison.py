@@ -69,6 +69,8 @@ class Difference(NamedTuple):
 
     def repeats(self, other: "Difference") -> bool:
         """Whether both are one setting under two names, like a trainer's rate and its groups'."""
+        if self.part == other.part == "config":
+            return self == other
         is_fraction = re.fullmatch(r"-?\d+(\.\d+|(\.\d+)?e-\d+)", self.own) is not None
         is_telling = is_fraction or self.short_name == other.short_name
         return (
@@ -77,6 +79,8 @@ class Difference(NamedTuple):
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether one of ``names`` is this difference's name, or a part of it between dots."""
+        if self.part == "config" and self.short_name not in WHOLE_PARTS:
+            names = set(names).difference(WHOLE_PARTS)
         if self.part in ("settings", "config"):
             return any(f".{name}." in f".{self.name}." for name in names)
         return self.part in WHOLE_PARTS and self.part in names
@@ -136,7 +140,7 @@ def _unequal(own: Job, run: Job) -> Iterator[Difference]:
 
 def _none_for_several(one: Settings, other: Settings) -> list[str]:
     """Return the settings that are None in ``one``, and a list or a mapping in ``other``."""
-    nested = {name.rpartition(".")[0] for name in other}
+    nested = {name.rpartition(".")[0] for name, value in other.items() if value != NONE}
     return [name for name, value in one.items() if value == NONE and name in nested]
 
 

@@ -1,8 +1,10 @@
 """The errors with which a run refuses a node. Each says how to continue."""
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
-from gradientmail.errors import RunConfigMismatch
+from gradientmail.errors import RunConfigMismatch, SchemaMismatch
 from gradientmail.events.advice import NEW_RUN, NUMBER, advised
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.events.texts import one_line
@@ -11,6 +13,21 @@ from gradientmail.features.sharding.refusals import DATA_ADVICE
 
 MOST_SHOWN = 8
 """An error lists at most this many differences."""
+
+
+def start_over(address: str) -> str:
+    """Return the advice that ends a refusal by the run at ``address``."""
+    return f"To start over, use a new address, or: {advised('delete', address)}"
+
+
+@contextmanager
+def advising_to_start_over(address: str) -> Generator[None]:
+    """Add that advice to a refusal of the block's model or options."""
+    try:
+        yield
+    except (SchemaMismatch, RunConfigMismatch) as error:
+        error.add_note(start_over(address))
+        raise
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +69,7 @@ class Refusals:
             lines.append(
                 f"If the script draws those weights at random, pass {seed} to load the run's."
             )
-        lines.append(self._start_over())
+        lines.append(start_over(self.address))
         if "length" in parts or (self.is_finished and parts != {"code"}):
             lines.append(self._fork_advice())
         return self._error("belongs to another job:", *lines)
@@ -68,7 +85,7 @@ class Refusals:
             self._fork_advice() if self.is_finished else go_on,
             f"If this is a late or restarted node of the same job, pass {restart}. It then loads "
             "the final model.",
-            self._start_over(),
+            start_over(self.address),
         )
 
     def unread_data(self, name: str) -> RunConfigMismatch:
@@ -82,9 +99,6 @@ class Refusals:
     def _error(self, headline: str, *lines: str) -> RunConfigMismatch:
         where = f"the run at {self.address or 'this address'}"
         return RunConfigMismatch("\n".join([f"{where} {headline}", *lines]))
-
-    def _start_over(self) -> str:
-        return f"To start over, use a new address, or: {advised('delete', self.address)}"
 
     def _fork_advice(self) -> str:
         command = advised("fork", self.address, NEW_RUN, new_job=True)

@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any
 
 from gradientmail.features.sharding import samplers
-from gradientmail.features.sharding.catalog import DataDescription
+from gradientmail.features.sharding.catalog import DataDescription, Sketch
 from gradientmail.features.sharding.fixed_fields import job_sketches
-from gradientmail.features.sharding.parts import length_of, parts_of
+from gradientmail.features.sharding.parts import has_method, length_of, parts_of
 from gradientmail.features.sharding.probe import probe, probe_loader, spread
 
 
@@ -35,7 +35,7 @@ def size_of(loader: object) -> int:
 def of_examples(dataset: Any, order: str = "examples") -> DataDescription:
     """Fingerprint a sequence of examples or, with that ``order``, of ``batches``."""
     sketches = probe(dataset, spread(range(len(dataset))), job_sketches)
-    return DataDescription(order, len(dataset), sketches or ())
+    return DataDescription(order, len(dataset), _lasting(sketches or (), dataset))
 
 
 def _fingerprint(loader: Any, *, is_named: bool) -> DataDescription | None:
@@ -61,4 +61,12 @@ def _fingerprint(loader: Any, *, is_named: bool) -> DataDescription | None:
     elif inner.batch_sampler is None:
         order = "batches"
     sketches = () if is_named else probe_loader(inner, keys, job_sketches)
-    return DataDescription(order, len(examples), sketches or (), batch_size=batch_size)
+    lasting = _lasting(sketches or (), inner.dataset)
+    return DataDescription(order, len(examples), lasting, batch_size=batch_size)
+
+
+def _lasting(sketches: tuple[Sketch, ...], dataset: object) -> tuple[Sketch, ...]:
+    """A data set that is told its epoch may augment any field by that, without the global seeds."""
+    if any(has_method(part, "set_epoch") for part in parts_of(dataset)):
+        return tuple(replace(sketch, is_fixed=False, scale=None) for sketch in sketches)
+    return sketches
