@@ -364,8 +364,8 @@ def test_a_billion_indices_take_no_memory():
 
 @pytest.mark.parametrize("kind", ["shuffled", "stream"])
 def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
-    def refuse(_, key):
-        if "/chain/" in key:
+    def refuse(operation, key):
+        if operation == "put_if_absent" and "/chain/" in key:
             raise PermissionError(key)
 
     store = FaultyMailbox(gm.MemoryMailbox(), refuse)
