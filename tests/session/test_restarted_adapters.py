@@ -8,6 +8,7 @@ from tests.session.models import QUICK, Events, together
 from torch import nn
 
 import gradientmail as gm
+from gradientmail.backend.torch.adapters import AdapterWatch
 from gradientmail.events import LoopCaution
 
 WAITING = gm.DiLoCo.auto(sync_every=2, sync_warmup=0, fragments=1, overlap_steps=0, quorum_size=1)
@@ -93,6 +94,16 @@ def test_merging_for_an_evaluation_is_no_restart(dtype, mailbox):
             train(model, session, 1)
             model.merge()
             model.merge(-1)
+
+
+def test_nor_is_the_rounding_of_a_large_adapter_that_learns_quickly():
+    watch = AdapterWatch(model := Adapted(dtype=torch.bfloat16))
+    model.base.weight.data *= 0.01
+    for _ in range(20):
+        nn.init.normal_(model.up.weight)
+        assert watch.merged_base() is None
+        model.merge()
+        model.merge(-1)
 
 
 @pytest.mark.parametrize("has_flag", [False, True])

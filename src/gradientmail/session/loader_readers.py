@@ -16,8 +16,7 @@ from gradientmail.features.sharding.generators import shift_global_seeds
 from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions, undealt_pairing
 from gradientmail.features.sharding.loaders import shard_for, until_stopping
 from gradientmail.features.sharding.pairs import Pairing
-from gradientmail.features.sharding.random_streams import StreamHistory
-from gradientmail.features.sharding.reader import Reader
+from gradientmail.features.sharding.reader import Reader, StreamHistory
 from gradientmail.session.job.job_worker import check_statement
 from gradientmail.session.worker import Worker
 

@@ -1,17 +1,13 @@
-"""A node generates no random batches for others, and a stream that only shuffles stays split."""
+"""A stream that draws from the global generators stays one sequence, which is not loaded twice."""
 
 import itertools
 import multiprocessing
 import random
-from contextlib import ExitStack
 
 import pytest
 import torch
-import torch.distributed as dist
 from tests.session.data.test_loaders import life, node, train
 from tests.session.data.test_one_sequence import ROWS, Buffered, Sized, job
-from tests.session.models import together
-from tests.session.ranks.launch import on_ranks
 from torch.utils.data import DataLoader, IterableDataset
 
 import gradientmail as gm
@@ -21,8 +17,6 @@ pytestmark = [
     pytest.mark.usefixtures("patient_sessions"),
 ]
 SIZE = 2
-TESTED = 60 * SIZE
-"""The examples that a node may load to recognize a stream, to test it, and to prefetch."""
 
 
 class Counted(IterableDataset):
@@ -53,14 +47,6 @@ def crops():
         yield int(torch.randint(10**12, ()))
 
 
-class OwnIterator(Counted):
-    def __iter__(self):
-        return self
-
-    def __next__(self):
-        return next(super().__iter__())
-
-
 def shuffle_buffer():
     buffer = list(range(50))
     for row in itertools.count(50):
@@ -76,60 +62,7 @@ LOADERS = {
     "loader": lambda stream: DataLoader(stream, SIZE),
     "generator": generator_of,
     "worker": lambda stream: DataLoader(stream, SIZE, num_workers=1),
-    "persistent": lambda stream: DataLoader(stream, SIZE, num_workers=1, persistent_workers=True),
 }
-
-
-@pytest.mark.parametrize("kind", LOADERS)
-@pytest.mark.each_value
-def test_a_restart_does_not_generate_the_past_of_a_random_stream(kind):
-    store = gm.MemoryMailbox()
-    read = life(store, LOADERS[kind](Counted(crops)), 200, every=100)
-    for _ in range(2):
-        read += life(store, LOADERS[kind](stream := Counted(crops)), 10, every=100)
-        assert stream.loaded().value <= 10 * SIZE + TESTED
-    assert len(set(read)) == 220 * SIZE
-
-
-@pytest.mark.parametrize("kind", ["loader", "worker"])
-@pytest.mark.one_case
-def test_a_random_data_set_may_be_its_own_iterator(kind):
-    read = life(store := gm.MemoryMailbox(), LOADERS[kind](OwnIterator(crops)), 100, every=100)
-    read += life(store, LOADERS[kind](stream := OwnIterator(crops)), 10, every=100)
-    assert len(set(read)) == 110 * SIZE
-    assert stream.loaded().value <= 10 * SIZE + TESTED
-
-
-def side_by_side(loaders, steps):
-    store = gm.MemoryMailbox()
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(node(store, 1000, learner_id=name)) for name in "ab"]
-        loops = [each.batches(loader) for each, loader in zip(nodes, loaders, strict=True)]
-        turns = steps // 10 * list(zip(nodes, loops, strict=True))
-        read = [row for session, loop in turns for row in train(session, loop, 10)]
-        together(*(session.close for session in nodes))
-    return read
-
-
-@pytest.mark.parametrize(
-    ("kind", "stream_class"),
-    [("loader", Counted), ("loader", CountedEpoch), ("generator", Counted)],
-)
-@pytest.mark.each_value
-def test_two_nodes_each_generate_only_their_own_random_batches(kind, stream_class):
-    streams = [stream_class(crops) for _ in "ab"]
-    read = side_by_side([LOADERS[kind](stream) for stream in streams], 200)
-    assert len(set(read)) == 400 * SIZE
-    assert max(stream.loaded().value for stream in streams) <= 200 * SIZE + TESTED
-
-
-def test_a_random_stream_with_a_length_ends_its_epochs_after_a_restart():
-    store = gm.MemoryMailbox()
-    read = job(store, lambda: DataLoader(CountedEpoch(crops), 24), stop=18, epochs=5)
-    stream = CountedEpoch(crops)
-    rest = job(store, lambda: DataLoader(stream, 24), epochs=5)
-    assert len(set(read + rest)) == len(read + rest) == 5 * len(ROWS)
-    assert stream.loaded().value <= len(rest) + 48 + len(ROWS)
 
 
 @pytest.mark.parametrize("kind", ["loader", "generator", "worker"])
@@ -160,7 +93,7 @@ class CountsEpochs(IterableDataset):
 
 class CropsFiles(IterableDataset):
     def __iter__(self):
-        return ({"row": row // 20, "noise": random.random()} for row in ROWS)
+        return ({"row": row // 100, "noise": random.random()} for row in ROWS)
 
 
 @pytest.mark.parametrize("kind", [ShufflesInPlace, CountsEpochs, CropsFiles])
@@ -168,7 +101,7 @@ class CropsFiles(IterableDataset):
 def test_an_augmented_stream_goes_on_exactly(kind):
     store = gm.MemoryMailbox()
     read = [row for _ in range(2) for row in life(store, DataLoader(kind(), 2), 30, every=30)]
-    assert sorted(read) == (sorted(20 * list(range(6))) if kind is CropsFiles else ROWS)
+    assert sorted(read) == ([row // 100 for row in ROWS] if kind is CropsFiles else ROWS)
 
 
 def seeding_itself():
@@ -192,12 +125,6 @@ def test_a_random_stream_that_the_script_seeds_is_not_repeated(examples, options
     assert (
         len({row for loader in loaders for row in life(store, loader, 30, every=30)}) == 60 * SIZE
     )
-
-
-def test_a_name_keeps_a_random_stream_one_sequence():
-    life(store := gm.MemoryMailbox(), DataLoader(Counted(crops), SIZE), 100, "all", every=100)
-    life(store, DataLoader(stream := Counted(crops), SIZE), 1, "all", every=100)
-    assert stream.loaded().value == 101 * SIZE
 
 
 def shuffled_rows():
@@ -230,7 +157,7 @@ def test_each_new_random_generator_yields_all_its_batches(batches):
     with node(gm.MemoryMailbox(), every=100) as session:
         calls = [train(session, session.batches(finite()), batches) for _ in range(3)]
     assert list(map(len, calls)) == 3 * [batches * SIZE]
-    assert len(set(itertools.chain(*calls))) >= 3 * (batches - 1) * SIZE
+    assert len(set(itertools.chain(*calls))) == 3 * batches * SIZE
 
 
 class Unseeded(Sized):
@@ -248,19 +175,3 @@ def test_other_examples_behind_a_shuffle_buffer_are_still_refused():
     job(store := gm.MemoryMailbox(), lambda: DataLoader(Buffered(ROWS), 4), stop=4)
     with pytest.raises(gm.RunConfigMismatch, match="seed its split"):
         job(store, lambda: DataLoader(Buffered(range(500, 620)), 4))
-
-
-def rank_draws(folder, kind, steps):
-    stream = Counted(crops)
-    with node(folder, every=100, group=dist.group.WORLD) as session:
-        torch.manual_seed(dist.get_rank())
-        read = train(session, session.batches(LOADERS[kind](stream)), steps)
-    return read, stream.loaded().value
-
-
-@pytest.mark.full_size
-@pytest.mark.parametrize("kind", ["loader", "generator"])
-def test_the_ranks_of_a_group_do_not_generate_the_past_either(kind, tmp_path):
-    first, second = (list(on_ranks(2, rank_draws, tmp_path, kind, steps)) for steps in (200, 10))
-    assert len({row for read, _ in first + second for row in read}) == 2 * 210 * SIZE
-    assert max(loaded for _, loaded in second) <= 10 * SIZE + TESTED

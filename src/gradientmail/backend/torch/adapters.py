@@ -4,19 +4,24 @@ ReLoRA does so every few thousand steps. No library is known by name: an *adapte
 with one frozen matrix, and two trained ones whose product has its size.
 """
 
+from contextlib import suppress
 from typing import Any
 
 from gradientmail.backend.torch.cuda import Reading
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.names import modules
-from gradientmail.backend.torch.samples import elements_in, read_elements
+from gradientmail.backend.torch.samples import elements_in
+from gradientmail.backend.torch.shards import stored
 from gradientmail.backend.torch.state import mergeable
 
+CORNER = 32
+"""This many rows and columns of the base, and of the adapter's product, are sampled."""
 ROUNDING = 1e-4
-"""Merging and unmerging, as for an evaluation, may change a base by this share of its norm, or by
-its dtype's precision."""
+"""Merging and unmerging, as for an evaluation, may change a base by this share of its norm."""
 RESTARTED = 0.5
 """A restart changes one of an adapter's matrices by more than this share of its norm."""
+EXPLAINED = 0.6
+"""After a merge, the base's change has at least this cosine with the product. Rounding has none."""
 
 
 class AdapterWatch:
@@ -26,7 +31,6 @@ class AdapterWatch:
         self._layer = next((layer for *_, layer in modules(model) if _matrices_of(layer)), None)
         self._awaited: list[Reading] = []
         self._latest: list[Tensor] = []
-        self._rounding = ROUNDING
 
     def merged_base(self) -> Tensor | None:
         """Return the layer's base if the last two samples show a merge and a restart."""
@@ -34,18 +38,37 @@ class AdapterWatch:
         if layer is None or (mergeable(layer) and layer.merged):
             return None
         matrices = _matrices_of(layer)
-        self._awaited = self._awaited or list(map(read_elements, matrices))
-        if not (matrices and all(map(Reading.is_ready, self._awaited))):
+        self._awaited = self._awaited or _read_corners(matrices)
+        if not (self._awaited and all(map(Reading.is_ready, self._awaited))):
             return None
         earlier = self._latest
         self._latest = list(map(elements_in, self._awaited))
         self._awaited.clear()
-        if list(map(len, earlier)) != list(map(len, self._latest)):
-            return None
-        base = matrices[0]
-        self._rounding = max(self._rounding, torch.finfo(base.dtype).eps)
-        of_base, *of_factors = map(_relative_change, earlier, self._latest)
-        return base if of_base > self._rounding and max(of_factors) > RESTARTED else None
+        return matrices[0] if matrices and earlier and _has_merged(earlier, self._latest) else None
+
+
+def _read_corners(matrices: list[Tensor]) -> list[Reading]:
+    """Read a corner of the base, and the part of each factor that gives it, with the rank last."""
+    with suppress(Exception):  # they may be offloaded, or of any subclass
+        base, *factors = (stored(matrix).detach().flatten(1) for matrix in matrices)
+        rank = min(set(factors[0].shape) & set(factors[1].shape))
+        factors = [factor if factor.shape[1] == rank else factor.T for factor in factors]
+        size = min(CORNER, *base.shape, *map(len, factors))
+        return [Reading(base[:size, :size]), *(Reading(factor[:size]) for factor in factors)]
+    return []
+
+
+def _has_merged(old: list[Tensor], new: list[Tensor]) -> bool:
+    """Whether the base has moved by the old product, in either orientation, and a factor is new."""
+    if [each.shape for each in old] != [each.shape for each in new] or old[0].ndim != 2:
+        return False
+    of_base, *of_factors = map(_relative_change, old, new)
+    if not (of_base > ROUNDING and max(of_factors) > RESTARTED):
+        return False
+    change = new[0] - old[0]
+    product = old[1] @ old[2].T
+    along = max(float((change * product).sum()), float((change * product.T).sum()))
+    return along > EXPLAINED * float(change.norm() * product.norm())
 
 
 def _matrices_of(module: Any) -> list[Tensor]:

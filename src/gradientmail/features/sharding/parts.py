@@ -17,7 +17,7 @@ def parts_of(whole: object, without: object = None) -> list[Any]:
     found = {id(whole): whole}
     level = [whole]
     for _ in range(DEPTH):
-        members = [member for part in level for member in members_of(part) if member is not without]
+        members = [member for part in level for member in _members(part) if member is not without]
         level = []
         for member in members:
             is_value = isinstance(member, int | float | str | bytes | type | ModuleType | None)
@@ -27,8 +27,7 @@ def parts_of(whole: object, without: object = None) -> list[Any]:
     return list(found.values())
 
 
-def members_of(part: Any) -> list[object]:
-    """Return the attributes of an object, or the items of a short list, tuple or dict."""
+def _members(part: Any) -> list[object]:
     if type(part) in (list, tuple, dict):
         if len(part) > MOST_ITEMS:
             return []

@@ -72,18 +72,6 @@ class Passes:
             self._move_to(self.number + 1, self.position)
         return batch
 
-    def read_at(self, wanted: int, batches: int | None) -> Any:
-        """Like ``read``, but number the batch ``wanted``. Use it only if all batches are alike.
-
-        If a pass has this many ``batches``, it ends where the numbers say.
-        """
-        self._grant_queue = None  # the other nodes' passes end elsewhere
-        if batches and (later := (wanted - self.start) // batches) > 0:
-            self._move_to(self.number + later, self.start + later * batches)
-            return END
-        self.position = max(wanted, self.position)
-        return self.read()
-
     def can_leap(self, wanted: int, least: int = 0) -> bool:
         """Whether batch ``wanted`` is far enough ahead to skip passes.
 

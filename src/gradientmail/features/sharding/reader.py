@@ -6,6 +6,7 @@ which numbers them, so all ranks must make the same calls in the same order.
 
 import json
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -33,10 +34,18 @@ from gradientmail.features.sharding.pairs import (
     obstacle,
     seem_unrelated,
 )
-from gradientmail.features.sharding.random_streams import StreamHistory
 from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor
 from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.utils.open_sessions import RankBroadcast
+
+
+@dataclass(slots=True)
+class StreamHistory:
+    """What a node knows of the streams that it has opened in its session."""
+
+    cursors: set[str] = field(default_factory=set)
+    closed_iterators: Counter[str] = field(default_factory=Counter)
+    """How many generators of each function it has finished reading."""
 
 
 @dataclass(slots=True)

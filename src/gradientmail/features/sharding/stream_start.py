@@ -69,9 +69,9 @@ class StreamShape:
         size = getattr(self._batcher, "batch_size", None)
         self.source = loader.dataset if is_dataloader else loader
         """The object that yields the examples."""
-        self.dataloader = self._batcher if is_dataloader else None
         self.restores_itself = samplers.has_state(loader) or samplers.has_state(self.source)
         """If so, it may begin anywhere, and other first examples are no reason to refuse it."""
+        self.has_persistent_workers = is_dataloader and self._batcher.persistent_workers
         self.turns: list[object] | None = [workers, ranks, size]
         """The numbers of workers and ranks, and the batch size, which determine the batch order.
 
@@ -81,11 +81,6 @@ class StreamShape:
         if is_dataloader and not workers and ranks == 1 and size:
             self.turns = None
             self.batch_positions = size
-
-    @property
-    def has_persistent_workers(self) -> bool:
-        """Whether the next pass has the workers of the last one, with their seeds and state."""
-        return self.dataloader is not None and self.dataloader.persistent_workers
 
     def query(self, passes: Passes, name: str, batches: int) -> CursorQuery | None:
         """Peek at the beginning of ``passes``, and describe it. None if the stream is empty."""

@@ -9,7 +9,6 @@ from typing import Any
 
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import LoopCaution
-from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.features.sharding import samplers
 from gradientmail.features.sharding.assignments import Bookmark, numbered_as
@@ -22,7 +21,6 @@ from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOption
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
 from gradientmail.features.sharding.parts import length_of, parts_of
 from gradientmail.features.sharding.passes import END, Passes
-from gradientmail.features.sharding.random_streams import RandomTest
 from gradientmail.features.sharding.reader import Reader
 from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor
 from gradientmail.features.sharding.set_epoch import set_stream_epoch
@@ -32,18 +30,14 @@ SLOW_SECONDS = 30.0
 """A node warns if skipping has taken this long in all, and again each time that doubles."""
 SLOW_SHARE = 0.25
 """It does not while skipping takes less than this share of its time."""
-IS_RANDOM = (
-    "the stream draws its examples at random, so this node generates only its own batches. If the "
-    'stream has an order that the nodes must split, give it a name: deal="name"'
-)
 
 
 class StreamShard(LoaderShard):
     """Yields this node's share of any iterable, by reading it and skipping other nodes' batches.
 
     The stream gets the same global seeds on all nodes, so that a shuffle buffer or a wrapped loader
-    yields the same sequence everywhere. If it turns out to be random, the node takes seeds of its
-    own instead of skipping.
+    yields the same sequence everywhere. A random stream is skipped too, since no finite test tells
+    it from one that takes many crops from each file in turn.
     """
 
     advice = (
@@ -69,15 +63,6 @@ class StreamShard(LoaderShard):
         self._can_begin_again = not (self._holds_iterator or self._shape.restores_itself)
         self._is_reopened = False
         """Whether an earlier loader of this node has had the same cursor."""
-        self._has_own_draws = False
-        self._test = RandomTest(
-            self._shape.source,
-            self._shape.dataloader,
-            lambda is_random: reader.ask_first_rank(lambda _: is_random),
-        )
-        has_position = any(isinstance(part, Iterator) for part in parts[1:])
-        if options.name or generators or has_position or self._shape.restores_itself:
-            self._test.is_random = False
         self._reshuffle = options.reshuffle
         self._gets_epochs = False
         self._first_batch: str | None = None
@@ -104,8 +89,7 @@ class StreamShard(LoaderShard):
         if number or not samplers.has_state(self.loader):  # a restored state has its own epoch
             self._gets_epochs = set_stream_epoch(self.loader, number, self._reshuffle)
         can_restart = not isinstance(self.loader, Iterator)
-        batches = itertools.islice(self.loader, self._options.limit if can_restart else None)
-        return self._test.watched(batches)
+        return itertools.islice(self.loader, self._options.limit if can_restart else None)
 
     def _own_batches(self) -> Generator[Any]:
         """Yield this node's batches, with ``END`` between two passes."""
@@ -142,9 +126,10 @@ class StreamShard(LoaderShard):
         with suppress(RunConfigMismatch):
             return self._reader.find_cursor(lambda: query)
         again = None
-        if self._can_begin_again:
+        if self._shape.has_persistent_workers:  # they take no new seeds, so it cannot be tried
+            again = query
+        elif self._can_begin_again:
             self._passes.close()
-            self._renew_workers()
             again = self._query()
         is_fixed = again is not None and is_same_data(query.data, again.data)
         return self._reader.find_cursor(lambda: query._replace(may_be_shard=not is_fixed))
@@ -155,7 +140,8 @@ class StreamShard(LoaderShard):
         # even for a paired loader, to warn if the data differs
         cursor = self._find_cursor(query)
         if not self._passes.position:
-            self._recall(cursor.name)
+            self._is_reopened = cursor.name in reader.history.cursors
+            reader.history.cursors.add(cursor.name)
             if cursor.own_seeds:
                 with self._scope.entered():
                     self._seed_by(cursor.name)
@@ -183,28 +169,10 @@ class StreamShard(LoaderShard):
         self._passes.follow(bookmark.assignments)
         return bookmark
 
-    def _recall(self, cursor: str) -> None:
-        """Take over what earlier loaders of this ``cursor`` have found, and pass it on."""
-        results = self._reader.history.is_random
-        self._is_reopened = cursor in results
-        if self._is_reopened:
-            self._renew_workers()
-        if self._test.is_random is None:
-            self._test.is_random = results.get(cursor)
-        test = self._test
-        self._undo.callback(lambda: results.update({cursor: test.is_random}))
-
-    def _renew_workers(self) -> None:
-        """Give each further pass new workers, since persistent ones take no new seeds."""
-        if self._shape.has_persistent_workers:
-            attributes = vars(self._shape.dataloader)  # a ``DataLoader`` refuses an assignment
-            attributes.update(persistent_workers=False)
-            self._undo.callback(attributes.update, persistent_workers=True)
-
     def _seed_by(self, salt: object) -> None:
         """Give the stream other seeds, and begin its pass again if that loses nothing."""
         self._seed_pass = self._reader.pass_seeder(salt)
-        if self._can_begin_again or self._test.is_random:
+        if self._can_begin_again:
             self._passes.close()
         self._seed_pass(0)
 
@@ -241,8 +209,6 @@ class StreamShard(LoaderShard):
         """Skip to batch ``wanted`` and return it; ``END`` if a pass or the run ends first."""
         passes = self._passes
         while True:
-            if self._test.is_random:
-                return self._draw(wanted)
             began = time.monotonic()
             if passes.can_leap(wanted) and self._may_leap():
                 passes.leap_towards(wanted)
@@ -257,19 +223,6 @@ class StreamShard(LoaderShard):
                 self.has_ended = True
                 return END
             self._tell_if_slow(time.monotonic() - began, wanted - passes.position)
-            self._test.decide()
-
-    def _draw(self, wanted: int) -> Any:
-        """Let a random stream's next batch stand for batch ``wanted``."""
-        reader = self._reader
-        if wanted > self._passes.position and not self._has_own_draws:
-            self._has_own_draws = True
-            self._has_passed_over = True
-            self._renew_workers()
-            self._seed_by([self.name, reader.seed, reader.samples_seen, wanted])
-            if reader.coordinator is not None and not any(reader.history.is_random.values()):
-                inform(as_user_writes(IS_RANDOM))
-        return self._passes.read_at(wanted, self._pairing.batches)
 
     def _may_leap(self) -> bool:
         """Whether earlier passes can be skipped without changing the later ones.
