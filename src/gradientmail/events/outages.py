@@ -37,8 +37,8 @@ class Outage(Event):
     def __str__(self) -> str:
         if not self.seconds:
             return (
-                "the mailbox is not working. Training continues, and this node keeps retrying: "
-                f"{self.error}"
+                "the mailbox is not working. Training continues once this node has its data, and "
+                f"it keeps retrying: {self.error}"
             )
         share = "" if self.share is None else f" ({self.share:.0%} of the job)"
         return (

@@ -15,12 +15,14 @@ from contextlib import suppress
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.node_ids import are_unnamed_on_one_host
 from gradientmail.core.exchange.records import Manifest
 from gradientmail.core.syncer.polling.identity import REPLACED
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import ProtocolError, RunConfigMismatch
 from gradientmail.events.reporting import inform
 from gradientmail.features.admission.keys import FORK_DRAFT, job_mark_key
 from gradientmail.features.admission.liveness import Liveness, read_beats, timeout_of
+from gradientmail.features.admission.refusals import start_over
 from gradientmail.features.job.fields import JobManifest
 from gradientmail.features.job.keys import END
 from gradientmail.features.model_state.keys import BLOBS_STATES, CONSTANTS, MODEL_FILES
@@ -86,6 +88,20 @@ async def check_not_removed(exchange: Exchange, manifest: Manifest, clock: Clock
     is_given_up = await has_failed(exchange.mailbox, manifest.run_id)
     if is_given_up or not await _is_stored(exchange, manifest):
         raise ProtocolError(REPLACED)
+
+
+def check_whose_weights(manifest: Manifest, learner: str, address: str) -> None:
+    """Raise if the node, whose weights differ from an idle attempt's, may be its corrected retry.
+
+    A run that begins in mid-job stays for its creator. Without names, that may be this very node.
+    """
+    parent = JobManifest.of(manifest).parent
+    if parent and not parent.lineage and are_unnamed_on_one_host(manifest.created_by, learner):
+        raise RunConfigMismatch(
+            "an earlier process on this machine has begun the run in mid-job with other weights, "
+            "and has ended before its first commit.\nTo train those weights, give this node a "
+            f"name, with --node or learner_id=.\n{start_over(address)}"
+        )
 
 
 async def _is_handed_over(exchange: Exchange, manifest: Manifest, learner: str) -> bool:

@@ -63,6 +63,7 @@ from gradientmail.node.checkpoint import Checkpoint, differs
 from gradientmail.node.counting import Counting
 from gradientmail.node.failed_attempt import (
     check_not_removed,
+    check_whose_weights,
     may_be_failed_attempt,
     remove_if_failed,
 )
@@ -230,6 +231,7 @@ class Joiner(core.Joiner):
             )
         ):
             self._matching(forked, parameters, wanted)
+            await self._on_loop(self.connection.hold_lease())  # or the run would look failed
             manifest = await self._on_loop(self._exchange.create_manifest(forked))
         self._existing = manifest
         run = Run.of(await super()._find_run(manifest, parameters, wanted))
@@ -530,6 +532,8 @@ class Joiner(core.Joiner):
                 context.poller, context.learner, self._clock.wall(), model_differs
             )
         ):
+            if self._request.gate is not None and held < 0 and model_differs():
+                check_whose_weights(run.manifest, context.learner, shown_address(self._store))
             self._emit(RunResumed(mailbox=shown_address(self._store), round=held, state=state))
         elif self._request.gate is not None and model_differs():
             inform(weights_replaced(held))

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from tests.forked import Forked
 from tests.session.job.test_one_job import Job
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.core.exchange import layout
+from gradientmail.core.exchange import layout, node_ids
 from gradientmail.features.admission.keys import job_mark_key
 from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.node import failed_attempt
@@ -167,6 +168,42 @@ def test_a_join_that_replaces_the_weights_says_so(caplog):
         assert "weights were replaced" not in caplog.text
         held(2)
         assert "weights were replaced" in caplog.text
+
+
+def train_epochs(value, epochs, *, fails=False, is_trained=lambda _: True, **options):
+    """Return the weight with which the last epoch has begun, and the number of steps."""
+    model = torch.nn.Linear(1, 1, bias=False)
+    model.weight.data.fill_(value)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    steps = 0
+    with gm.Session(model, "run", optimizer=optimizer, poll_interval=0.01, **options) as session:
+        loader = session.shard(torch.utils.data.DataLoader(torch.ones(4, 1), 1))
+        for epoch in session.epochs(epochs):
+            first = model.weight.item()
+            with torch.set_grad_enabled(is_trained(epoch)):
+                for inputs in loader:
+                    if fails:
+                        raise IndexError
+                    if is_trained(epoch):
+                        model(inputs).sum().backward()
+                        optimizer.step()
+                        steps += 1
+    return first, steps
+
+
+def test_an_unnamed_retry_in_mid_job_does_not_silently_get_the_old_weights(monkeypatch):
+    with monkeypatch.context() as other_process:
+        other_process.setattr(node_ids, "_random_digits", lambda: "0" * 8)
+        with pytest.raises(IndexError):
+            train_epochs(1, range(4, 5), fails=True)
+    with pytest.raises(gm.RunConfigMismatch, match="give this node a name"):
+        train_epochs(7, range(4, 5))
+    assert train_epochs(7, range(4, 5), learner_id="b") == (1, 4)
+
+
+def test_a_lone_node_does_not_make_up_for_an_epoch_in_which_its_script_only_evaluates():
+    _, steps = train_epochs(1, 3, is_trained=lambda epoch: epoch > 0)
+    assert steps == 8
 
 
 def test_an_attempt_at_a_forks_new_job_fixes_nothing_but_the_forked_weights():

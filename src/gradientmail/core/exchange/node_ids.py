@@ -61,6 +61,12 @@ def default_learner_id() -> str:
     return check_learner_id(f"{host}-{process}")
 
 
+def are_unnamed_on_one_host(one: str, other: str) -> bool:
+    """Whether both are a ``default_learner_id`` of one host, and so may be starts of one node."""
+    first, second = (re.fullmatch(r"(.+)-[0-9a-f]{8}-\d+", each) for each in (one, other))
+    return bool(first and second and first[1] == second[1])
+
+
 @cache
 def _random_digits() -> str:
     """Random digits, since processes in two containers may share host name and process id."""
