@@ -16,6 +16,7 @@ from tests.ordering import ordered
 from tests.sizes import select
 
 from gradientmail.arithmetic.numpy.compiler import COMPILER
+from gradientmail.utils.project_sources import project_sources
 
 pytest.register_assert_rewrite("tests.backend.contract", "tests.session.job.contract")
 
@@ -96,6 +97,11 @@ def pytest_collection_modifyitems(config, items):
 def _no_kernels():
     """The work of many tests adds up, and must not start a compiler in the middle of one."""
     COMPILER._has_begun.acquire(blocking=False)
+
+
+def pytest_collection_finish():
+    """A process's first session hashes all collected tests, which must not time that test out."""
+    project_sources()
 
 
 @pytest.fixture(autouse=True, scope="module")

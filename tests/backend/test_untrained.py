@@ -34,7 +34,7 @@ def differing(*models, box=None, **options):
             except gm.RunConfigMismatch as error:
                 named.append({"refused": sorted(re.findall(r"frozen\.([\w.]*\w)", str(error)))})
                 continue
-        told = (re.match(r"this node (\w+) .*<(.*)>", line) for line in lines)
+        told = (re.match(r"this node (\w+) .*?<(.*?)>", line) for line in lines)
         named.append({match[1]: match[2].split() for match in told})
     return named
 

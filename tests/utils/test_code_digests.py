@@ -41,8 +41,8 @@ def test_the_answer_to_a_refusal_is_no_edit(digest, name):
 
 
 def test_the_hash_is_the_same_on_every_python(digest):
-    source = "def f(x, *, y=1):\n    return f'{x:{y}}é' + '\\d'\nclass A: z: int = 2\n"
-    assert digest(source) == "69adb502858a"
+    source = "def f(x, *, y=1):\n    return f'{x:{y}}é'\nclass A: z: int = 2\n"
+    assert digest(source) == "12fcb6820e07"
 
 
 def test_a_long_line_takes_memory_in_proportion(digest):

@@ -48,8 +48,12 @@ class Parameters(ABC):
     def check(self) -> None:  # noqa: B027 - optional if ``apply`` detects changes
         """Raise ``ValueError`` if the model's set of tensors has changed. Training thread."""
 
-    def check_step(self) -> None:  # noqa: B027 - optional
-        """Raise if a step must not be counted. Training thread, at every step: it must be quick."""
+    def check_step(self) -> bool:
+        """Raise if a step must not be counted. Return False if no later step needs that check.
+
+        It runs on the training thread, and must be quick.
+        """
+        return False
 
     def finish_steps(self) -> None:  # noqa: B027 - optional
         """Wait for the device's queued steps, if a copy would wait for them. Training thread.

@@ -273,7 +273,7 @@ class JaxParameters(AssignedParameters):
             raise ValueError(f"it is an array of shape {value.shape}")
         return _added(np.float32(0) if total is None else total, value)
 
-    def check_step(self) -> None:
+    def check_step(self) -> bool:
         """Raise ``RuntimeError`` inside ``jit``, and in a loop that loses its commits."""
         self._check_trace()
         if self._cell.was_overwritten:
@@ -286,6 +286,7 @@ class JaxParameters(AssignedParameters):
                 raise RuntimeError(
                     f"the model got no new array in {self._steps} steps. {_LOOP_ADVICE}"
                 )
+        return True
 
     def _check_trace(self) -> None:
         if _trace_state() != self._trace:

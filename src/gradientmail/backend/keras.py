@@ -114,9 +114,10 @@ class KerasParameters(AssignedParameters):
     def _to_numpy(self, array: Array) -> Values:
         return _on_host(array.value)
 
-    def check_step(self) -> None:
+    def check_step(self) -> bool:
         """Raise ``ValueError`` if ``fit`` has replicated the model since the session began."""
         refuse_replicas(self._model)
+        return True
 
     def finish_steps(self) -> None:
         """Wait for the device, by reading the smallest weight."""

@@ -20,8 +20,8 @@ class Wrapper(Parameters):
         self.takes_slices = model.takes_slices
 
     @override
-    def check_step(self) -> None:
-        self._model.check_step()
+    def check_step(self) -> bool:
+        return self._model.check_step()
 
     @override
     def finish_steps(self) -> None:

@@ -118,7 +118,7 @@ class Lifecycle:
         self._group = group
         self._signals = signals
         self._adds_signals = adds_signals
-        self._added = frozenset[int]()
+        self.added_signals = frozenset[int]()
         """The signals that it catches without the script's knowledge."""
         self._at_exit = at_exit
         self._close_loop = close_loop
@@ -221,8 +221,8 @@ class Lifecycle:
             self.state = self.state.changed_to(SessionState.OPEN)
             self.step = worker.step
             self._register(arguments.mailbox)
-            self._added = self._signals_to_add()
-            stop_signals.listen(worker.note_stop_signal, self._signals | self._added)
+            self.added_signals = self._signals_to_add()
+            stop_signals.listen(worker.note_stop_signal, self._signals | self.added_signals)
             stop_signals.before_hangup(worker.note_stop_signal, worker.hang_up)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self.end(error)
@@ -289,10 +289,10 @@ class Lifecycle:
 
     @property
     def _is_terminated(self) -> bool:
-        if not self._added:
+        if not self.added_signals:
             return False
         run_state = self.worker.run_state
-        return run_state.signal in self._added and not run_state.is_finished
+        return run_state.signal in self.added_signals and not run_state.is_finished
 
     def exit_if_terminated(self) -> None:
         """Between two steps, leave and exit after a signal that the script does not expect."""

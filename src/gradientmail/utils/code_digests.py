@@ -2,8 +2,6 @@
 
 import ast
 import hashlib
-import warnings
-from collections import deque
 from pathlib import Path
 
 DIGITS = 12
@@ -17,35 +15,32 @@ def code_digest(path: Path) -> str:
 
     Raises ``OSError``, ``SyntaxError`` or ``ValueError`` for a file that Python could not import.
     """
-    with warnings.catch_warnings(action="ignore"):  # the import has shown them
-        waiting = deque[ast.AST]([ast.parse(path.read_bytes())])
-    digest = hashlib.sha256()
-    while waiting:
-        node = waiting.popleft()
-        words = [type(node).__name__]
-        for name, parts in _fields_of(node).items():
-            waiting.extend(part for part in parts if isinstance(part, ast.AST))
-            words += [name, *("_" if isinstance(part, ast.AST) else ascii(part) for part in parts)]
-        digest.update(f"{' '.join(words)}\n".encode())
-    return digest.hexdigest()[:DIGITS]
-
-
-def _fields_of(node: ast.AST) -> dict[str, list[object]]:
-    """Return the parts that count. Empty fields are left out, since new Pythons add some."""
-    fields: dict[str, list[object]] = {}
-    for name, value in ast.iter_fields(node):
-        parts = value if isinstance(value, list) else [] if value is None else [value]
-        if counting := [part for part in parts if _counts(part, node)]:
-            fields[name] = counting
-    return fields
+    nodes: list[ast.AST] = [ast.parse(path.read_bytes(), path)]
+    words: list[str] = []
+    for node in nodes:  # the list grows
+        words.append(type(node).__name__)
+        for name in node._fields:
+            value = getattr(node, name, None)
+            if type(value) is list:
+                value = [part for part in value if _counts(part, node)] or None
+            if value is None:  # empty fields are left out, since new Pythons add some
+                continue
+            words.append(name)
+            for part in value if type(value) is list else (value,):
+                if isinstance(part, ast.AST):
+                    nodes.append(part)
+                    words.append("_")
+                else:
+                    words.append(ascii(part))
+    return hashlib.sha256(" ".join(words).encode()).hexdigest()[:DIGITS]
 
 
 def _counts(part: object, parent: ast.AST) -> bool:
-    match part, parent:
-        case ast.Expr(value=ast.Constant(value=str())), _:  # a docstring
-            return False
-        case ast.Constant(value=""), ast.JoinedStr():  # only some versions of Python have these
-            return False
-        case ast.keyword(arg=argument), ast.Call(func=ast.Name(id=name) | ast.Attribute(attr=name)):
-            return not (name in ENTRY_POINTS and argument in OF_ONE_START)
+    """Whether an item of one of the parent's lists is code."""
+    if type(part) is ast.Expr:  # a docstring is not
+        return not (type(part.value) is ast.Constant and type(part.value.value) is str)
+    if type(parent) is ast.JoinedStr:  # only some versions of Python have empty parts
+        return getattr(part, "value", None) != ""
+    if type(part) is ast.keyword and part.arg in OF_ONE_START and type(parent) is ast.Call:
+        return ast.unparse(parent.func).rpartition(".")[2] not in ENTRY_POINTS
     return True

@@ -18,7 +18,7 @@ class PlainRefusals(ContextDecorator):
             error.__cause__ = None  # this also hides the error's context
 
 
-def with_plain_refusals[T](items: Iterable[T]) -> Generator[T]:
+def with_plain_refusals[T](items: Iterable[T]) -> Generator[T, None, object]:
     """Yield ``items``, whose iteration may join a run."""
     with PlainRefusals():
-        yield from items
+        return (yield from items)

@@ -282,7 +282,7 @@ def test_named_data_stores_nothing_of_its_content(kind, tmp_path):
         table = kind([{"row": draw(10**4), "sex": draw(2)} for _ in range(2400)])
         folder = Path(tmp_path, f"{seed}-{deal}")
         job(folder, lambda: DataLoader(table, 600), epochs=1, deal=deal)
-        jobs = [json.loads(path.read_bytes())["job"] for path in folder.glob(f"{JOBS}*/*")]
+        jobs = [json.loads(path.read_bytes())["job"] for path in folder.glob(f"{JOBS}*/*.json")]
         others = [*folder.glob(f"{CATALOG}*"), *folder.glob("starts/0*")]
         return [each["data"] for each in jobs], sorted(path.read_bytes() for path in others)
 

@@ -185,7 +185,7 @@ class JobContract:
                 self.finish(script)
             assert script.saved_files() == [], script.name
         changes = re.findall(
-            r'(?:"|--change )(\w+)', str(raised.value).partition("node's values")[2]
+            r'(?:"|--change )(\w+)', str(raised.value).partition("To continue the run")[2]
         )
         changed = self.started("changed", rate=0.03, node_options={"changes": changes})
         assert changed.stop_reasons() == ["finished"]

@@ -316,7 +316,7 @@ def test_named_data_may_differ_from_other_names_but_not_in_length_from_its_own()
 def test_a_finished_run_gives_its_model_only_to_a_restart_of_its_job():
     result = (job := Job()).run()
     before = stored()
-    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)finished.*address.*export.*fork.*restart"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)finished.*export.*fork.*restart.*delete"):
         Job().run()
     with pytest.raises(gm.RunConfigMismatch, match="another job"):
         Job(rows=range(50, 146)).run(restart=True)

@@ -13,6 +13,7 @@ from gradientmail.features.admission.keys import JOBS
 from gradientmail.features.departures.keys import DEPARTURES
 from gradientmail.features.diagnostics import progress
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.attempt_guard import CHECKPOINTED
 
 
 def of_kind(script, kind):
@@ -26,9 +27,12 @@ class NotesRequests(WrappedMailbox):
         super().__init__(gm.MemoryMailbox())
         self.operations = []
 
+    verdicts = 0
+
     async def around(self, call, act):
-        if call.key.startswith((JOBS, DEPARTURES)):
+        if call.key.startswith((JOBS, DEPARTURES)) and not call.key.endswith(CHECKPOINTED):
             self.operations.append(call.operation)
+        self.verdicts += call.key.endswith(CHECKPOINTED)
         return await act()
 
 
@@ -44,6 +48,7 @@ def test_the_description_and_departures_cost_requests_per_node_and_none_per_roun
     # A node lists and reads the description, lists the departures and stores its own. Both may try
     # to create the run, and the node that leaves last may also list and read the other's departure.
     assert 9 <= len(store.operations) <= 16
+    assert store.verdicts < 50  # one before each write, but only until the first commit
 
 
 @pytest.mark.parametrize(

@@ -119,10 +119,11 @@ class DiscardedWeights:
             for weight in filter(_Weight.is_replaced, self._weights):
                 weight.note_step(trained)
 
-    def check_step(self) -> None:
-        """Raise ``ValueError`` if the first step has started from the discarded weights."""
-        if not self._weights:
-            return
+    def check_step(self) -> bool:
+        """Raise ``ValueError`` if the first step has started from the discarded weights.
+
+        Return whether that step is still to come.
+        """
         replaced = list(filter(_Weight.is_replaced, self._weights))
         jumps = sum(weight.has_jumped_back() for weight in replaced)
         if 2 * jumps > len(self._weights) or any(map(_Weight.follows_discarded_copy, replaced)):
@@ -131,3 +132,4 @@ class DiscardedWeights:
         is_skipped = replaced and all(map(_Weight.is_untouched, replaced))
         if not is_skipped or self._steps >= MOST_SKIPPED:
             self._weights.clear()
+        return bool(self._weights)

@@ -271,9 +271,9 @@ class ModuleParameters(TorchParameters):
             self._remember_structure()
 
     @override
-    def check_step(self) -> None:
+    def check_step(self) -> bool:
         """Raise ``ValueError`` if the step has undone the weights that joining has loaded."""
-        self._discarded.check_step()
+        return self._discarded.check_step()
 
     def _remember_structure(self) -> None:
         """Note the modules' tables, so that a snapshot need not walk an unchanged model."""

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.backend.torch.shards import is_sharded, local, whole_shape
-from gradientmail.backend.torch.subclasses import holds_values, is_subclass
+from gradientmail.backend.torch.subclasses import holds_values
 from gradientmail.utils.schema import TensorSpec
 
 type Kind = Literal["parameter", "buffer"]
@@ -75,7 +75,7 @@ def tensor_spec(name: str, tensor: Any, kind: Kind) -> TensorSpec:
         )
     if tensor.layout != torch.strided:
         raise ValueError(f"{what} has the layout {tensor.layout}. Make it dense, or {leave_out}")
-    if is_subclass(tensor) and not holds_values(tensor):
+    if not holds_values(tensor):
         raise ValueError(
             f"{what} is a {type(local(tensor)).__name__}, which cannot take the run's values "
             f"exactly, as if it were quantized. Train it as a plain tensor, or {leave_out}"

@@ -26,7 +26,9 @@ def payload_of(tensor: Any) -> Tensor:
 
 
 def holds_values(tensor: Tensor) -> bool:
-    """Whether a subclass gives back exactly what is copied into it. It is tried on a copy."""
+    """Whether a tensor gives back exactly what is copied into it. A wrapper's copy is tried."""
+    if not hasattr(local(tensor), "__tensor_flatten__"):
+        return True
     data = local(tensor).detach()
     kind = type(data), payload_of(data).dtype
     if kind not in _holds_values and data.numel():

@@ -72,7 +72,7 @@ class Learner:
         self._began = now()
         self._busy = 0.0
         """The seconds that all calls of ``act`` have taken."""
-        self._checks_steps = type(parameters).check_step is not Parameters.check_step
+        self._checks_steps = True
         self._act_at: float = 0
         """The step at which ``step`` next has work to do, unless news comes first."""
         self._act_at_tokens: float = 0
@@ -107,7 +107,7 @@ class Learner:
         With ``acts=False`` it only counts, and the caller has to call ``act``.
         """
         if self._checks_steps:
-            self._parameters.check_step()
+            self._checks_steps = self._parameters.check_step() is not False
         counts = self.counts
         counts.tokens += samples
         counts.step += 1

@@ -85,9 +85,9 @@ class WholeParameters(Parameters):
         """Raise ``ValueError`` if the model has changed on any rank."""
         self._order(Part.call, "check")
 
-    def check_step(self) -> None:
+    def check_step(self) -> bool:
         """Check the leader's model. This needs no collective call."""
-        self._part.own.check_step()
+        return self._part.own.check_step()
 
     def end_training(self) -> None:
         """Note on every rank that no step follows, so that the user may freeze the model."""
