@@ -78,7 +78,7 @@ def problems_of(status: Status, now: float) -> list[Problem]:
 
 
 def _several_versions(status: Status) -> Iterator[Problem]:
-    if edited := status.job and status.job.edited:
+    if status.job is not None and (edited := status.job.edited):
         names = ["the script" if module == "__main__" else module for module in edited]
         text = f"The run has accepted code with several versions of {shown_names(names)}"
         yield Problem(text, is_notice=True)

@@ -25,10 +25,14 @@ def innermost(optimizer: Any) -> Any:
     return optimizer
 
 
+def _ignore(*arguments: object) -> None:
+    """A step hook that does nothing."""
+
+
 def has_hooks(optimizer: Any) -> bool:
     """Whether it takes step hooks. A wrapper that skips ``Optimizer.__init__`` does not."""
     try:
-        optimizer.register_step_post_hook(lambda *_: None).remove()
+        optimizer.register_step_post_hook(_ignore).remove()
     except AttributeError:
         return False
     return True
