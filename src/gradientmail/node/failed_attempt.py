@@ -96,7 +96,8 @@ def check_whose_weights(manifest: Manifest, learner: str, address: str) -> None:
     A run that begins in mid-job stays for its creator. Without names, that may be this very node.
     """
     parent = JobManifest.of(manifest).parent
-    if parent and not parent.lineage and are_unnamed_on_one_host(manifest.created_by, learner):
+    is_mid_job = parent is not None and parent.samples > 0 and not parent.lineage  # so no fork
+    if is_mid_job and are_unnamed_on_one_host(manifest.created_by, learner):
         raise RunConfigMismatch(
             "an earlier process on this machine has begun the run in mid-job with other weights, "
             "and has ended before its first commit.\nTo train those weights, give this node a "
