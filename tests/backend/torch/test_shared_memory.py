@@ -24,7 +24,7 @@ class Two(nn.Module):
         self.b = nn.Parameter(b)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return (x.sum(1, keepdim=True) * self.a.sum()) + self.b.sum()
+        return (x.sum(1, keepdim=True) * self.a.mean()) + self.b.mean()
 
 
 def tied() -> Pair:
