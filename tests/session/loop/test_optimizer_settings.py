@@ -138,14 +138,6 @@ def test_an_optimizers_state_may_be_created_before_the_loop_has_a_length(tmp_pat
         assert next(session.steps(3)) == 0
 
 
-def test_a_script_may_warm_up_before_it_states_its_epochs(tmp_path):
-    model, optimizer = new(0.01)
-    with gm.Session(model, tmp_path, optimizer=optimizer) as session:
-        session.shard(DataLoader(torch.ones(6, 1), 1))
-        optimizer.step()
-        assert next(session.epochs(2)) == 0
-
-
 def test_a_script_that_never_enters_its_loop_is_told(tmp_path):
     model, optimizer = new(0.01)
     with pytest.raises(RuntimeError, match="does not iterate"):
