@@ -425,7 +425,10 @@ def test_a_rescue_file_is_private(monkeypatch):
     assert raised.value.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_buffer_whose_nans_mark_unused_entries_is_shared():
+def test_a_buffer_whose_nans_mark_unused_entries_is_shared(monkeypatch):
+    # Otherwise a slow first look at the state puts the next one off.
+    monkeypatch.setattr("gradientmail.features.model_state.model_state.SCAN_SHARE", 1e9)
+
     def make():
         model = Stateful()
         model.register_buffer("scores", torch.full((40,), torch.nan))
