@@ -1,5 +1,6 @@
 """``Session.is_main``: one node of a run writes its outputs, and the final model last."""
 
+import asyncio
 import threading
 import time
 from contextlib import ExitStack
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.layout import round_key
 from gradientmail.errors import MailboxRefused
 from gradientmail.features.main_node.keys import MAIN
 
@@ -135,7 +137,12 @@ def test_a_restart_takes_the_role_from_the_process_that_it_replaces(join):
 
 def hold_the_role():
     node = Node("killed", total=40, lease_timeout=2)
-    node.train_until(lambda: node.session.rounds_seen >= 0)
+    for _ in range(8):  # with a slow first round, more steps would finish the job
+        node.step()
+    deadline = time.monotonic() + PATIENCE
+    while not asyncio.run(node.session._worker.store.get(round_key(0))):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
     print(node.session.is_main, flush=True)
     time.sleep(PATIENCE)
 
