@@ -13,12 +13,12 @@ import numpy as np
 from measure import show, wall_seconds
 
 from gradientmail import backend as backends
+from gradientmail.algorithm.merging.spectral import flatten
 from gradientmail.arithmetic import operations
 from gradientmail.arithmetic.numpy import compiler
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
 from gradientmail.core.algorithm.tensor_deltas import Delta, TensorDeltas
-from gradientmail.features.merging.spectral import flatten
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.pool import Pool
 from gradientmail.utils.schema import TensorSpec

@@ -15,9 +15,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.events import Event
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.records import RoundRecord
 from gradientmail.node.settings import Settings
 

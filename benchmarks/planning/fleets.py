@@ -38,7 +38,7 @@ from itertools import product
 from statistics import fmean
 
 import gradientmail as gm
-from gradientmail.features.options.auto import JobKind, for_size
+from gradientmail.algorithm.auto import JobKind, for_size
 from planning.alone import TASKS
 from planning.simulation import Fleet, Simulation
 

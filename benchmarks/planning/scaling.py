@@ -9,13 +9,13 @@ from unittest.mock import patch
 
 import numpy as np
 
+from gradientmail.algorithm.merging import rules
+from gradientmail.algorithm.merging.spectral import flatten
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.numpy.host import Host
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
 from gradientmail.core.exchange.sealing import PayloadBuffer
-from gradientmail.features.merging import rules
-from gradientmail.features.merging.spectral import flatten
 
 ARITHMETIC = {"read": 0.45, "write": 0.15, "decode_f4": 0.45, "encode_f4": 0.65}
 """Nanoseconds an element on one thread of an EPYC, with fused kernels, for reading and writing a

@@ -14,13 +14,13 @@ from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 from gradientmail import DiLoCo, GradientMailError
+from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.core.exchange import layout
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import Callback
 from gradientmail.features.job.seals import SEAL
-from gradientmail.features.options.auto import may_cut
 from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator

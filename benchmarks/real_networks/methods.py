@@ -15,8 +15,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
+from gradientmail.algorithm.auto import THIN, for_size
 from gradientmail.features.first_upload import shared_upload
-from gradientmail.features.options.auto import THIN, for_size
 from real_networks.network import address, publish, use_address_as_host_name, wait_for
 from real_networks.padding import PaddedMailbox
 

@@ -20,7 +20,7 @@ from unittest.mock import patch
 import torch
 
 import gradientmail as gm
-from gradientmail.features.merging import summing
+from gradientmail.algorithm.merging import summing
 from gradientmail.features.recipes import fine_tuning, gain, pretraining
 from gradientmail.features.recipes.fine_tuning import FineTuning
 from gradientmail.features.recipes.pretraining import Pretraining

@@ -10,11 +10,11 @@ from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
+from gradientmail.algorithm.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.arithmetic.operations import Combination, combined, fill, squares_of_each
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.precision import stored_tensors
-from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.utils.schema import BITS, TensorSpec
 
 

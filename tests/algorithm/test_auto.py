@@ -9,9 +9,9 @@ import pytest
 from tests.lasting_runs import leave_lasting_run
 
 import gradientmail as gm
-from gradientmail.features.options.auto import for_size
-from gradientmail.features.options.diloco import shortest_period
-from gradientmail.features.options.resolved import read_options
+from gradientmail.algorithm.auto import for_size
+from gradientmail.algorithm.diloco import shortest_period
+from gradientmail.algorithm.resolved import read_options
 
 
 def chosen(parameters, width=4, **options):

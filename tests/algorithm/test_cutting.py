@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.features.options.auto import resolve
-from gradientmail.features.options.cutting import fragment_specs
+from gradientmail.algorithm.auto import resolve
+from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec, read_slices, stored_schema, whole_schema
 

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
 from gradientmail.core.algorithm.partition import ByBytes, Strided
-from gradientmail.features.options.diloco import DiLoCo
 
 PLAIN: dict[str, Any] = {"sync_every": 100, "fragments": 8}
 DEFAULTS: dict[str, Any] = {

@@ -14,8 +14,8 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
+from gradientmail.algorithm.merging.rate_factor import LARGEST
 from gradientmail.commands import main
-from gradientmail.features.merging.rate_factor import LARGEST
 from gradientmail.features.recipes.node_rates import CHANGE
 
 

@@ -11,10 +11,10 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
+from gradientmail.algorithm.merging.rate_factor import MEASURED, SQRT, effective_nodes
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.features.job.seals import SEAL
-from gradientmail.features.merging.rate_factor import MEASURED, SQRT, effective_nodes
-from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.base import Choice, Cosines, Measured, Round
 from gradientmail.features.recipes.node_rates import RateFactor
 from gradientmail.features.recipes.run import recipe_of

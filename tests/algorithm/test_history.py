@@ -2,8 +2,8 @@
 
 import pytest
 
+from gradientmail.algorithm.older_versions import older_versions
 from gradientmail.features.incremental.storage import ThinStorage
-from gradientmail.features.options.older_versions import older_versions
 
 
 @pytest.mark.parametrize("unit", [1, 16])

@@ -9,11 +9,11 @@ import torch
 from tests.algorithm.tensors import arrays, blank, encoded, step_all
 from tests.backend.arrays import Placed, assert_near, put
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arithmetic.operations import Combination
 from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
 from gradientmail.core.algorithm.precision import LARGEST, outer_specs, update_specs
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.utils.pool import PIECE
 from gradientmail.utils.schema import TensorSpec
 

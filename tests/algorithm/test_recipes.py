@@ -13,11 +13,11 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
+from gradientmail.algorithm.auto import JobKind, for_size
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.errors import ProtocolError
 from gradientmail.features.job.seals import SEAL
-from gradientmail.features.options.auto import JobKind, for_size
-from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.base import Choice, Cosines, Measured, Norms, Round
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.fine_tuning import FineTuning

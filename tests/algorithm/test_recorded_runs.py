@@ -18,6 +18,7 @@ from tests.algorithm.tensors import (
 )
 from tests.backend.arrays import Placed, assert_near
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arithmetic.operations import subtract
 from gradientmail.backend.base import Backend
 from gradientmail.core.algorithm.merge import contribution_weight
@@ -29,7 +30,6 @@ from gradientmail.core.algorithm.precision import (
     update_specs,
 )
 from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.utils.schema import TensorSpec
 
 RUNS = {name: RecordedRun(name) for name in ("f32-default", "bf16-f4-zstd")}

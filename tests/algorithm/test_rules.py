@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from gradientmail import DiLoCo
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.formulas import Move
-from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.base import (
     Choice,
     LateSteps,

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.features.options.schedule import FlexibleSchedule
 from gradientmail.features.timing.fixed import steps_for_polls
 
 schedules = st.integers(1, 40).flatmap(

@@ -5,10 +5,10 @@ import pytest
 from tests.algorithm.tensors import merge_of, value_of
 
 from gradientmail import DiLoCo, Rda, Spectral
+from gradientmail.algorithm.merging.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import MlxBackend, NumpyBackend, TorchBackend
-from gradientmail.features.merging.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.utils.schema import TensorSpec
 
 norm = np.linalg.norm

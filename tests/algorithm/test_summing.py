@@ -13,9 +13,9 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
+from gradientmail.algorithm.merging.summing import gain_of, momentum_for
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.errors import ProtocolError
-from gradientmail.features.merging.summing import gain_of, momentum_for
 from gradientmail.node.records import RoundRecord
 from gradientmail.verification import verify
 

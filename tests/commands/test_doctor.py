@@ -457,7 +457,7 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
 @pytest.mark.full_size
 def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
-    monkeypatch.setattr("gradientmail.features.options.auto.CUT_FROM", 0)
+    monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 0)
     model = {"embed": np.zeros((2000, 100), "f4"), "head": np.zeros(10_000, "f4")}
     save_file(model, "model.safetensors")
     gm.Session(model, "run").close()

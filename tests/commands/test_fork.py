@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.commands.base import run_option
-from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.run import recipe_of
 from gradientmail.node.records import Exchange

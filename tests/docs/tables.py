@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 import gradientmail as gm
+from gradientmail.algorithm.diloco import with_warmups
 from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import PlannedRun
 from gradientmail.commands.runs.links import choices
@@ -24,7 +25,6 @@ from gradientmail.core.exchange import records
 from gradientmail.events.base import shown_seconds
 from gradientmail.features.diagnostics.fields import Start
 from gradientmail.features.job import holdings
-from gradientmail.features.options.diloco import with_warmups
 from gradientmail.features.sharding import catalog, cursors
 from gradientmail.node.records import Manifest, Participant, RoundRecord, SnapshotRecord
 

@@ -14,7 +14,7 @@ from tests.forked import Forked
 from tests.processes import node_process
 from tests.processes.stores import store_at
 
-from gradientmail.features.options.older_versions import older_versions
+from gradientmail.algorithm.older_versions import older_versions
 from gradientmail.mailbox.base import Mailbox
 
 PATIENCE = 100.0

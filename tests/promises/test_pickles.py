@@ -9,7 +9,7 @@ from tests.promises.values import values
 from tests.recordings import GOLDEN
 
 import gradientmail as gm
-from gradientmail.features.options.diloco import given
+from gradientmail.algorithm.diloco import given
 from gradientmail.upgrade.options import PICKLED
 
 

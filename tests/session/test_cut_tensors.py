@@ -13,15 +13,15 @@ from safetensors.numpy import load_file
 from torch import nn
 
 import gradientmail as gm
+from gradientmail.algorithm.merging import spectral
 from gradientmail.backend.numpy.model import NumpyParameters
 from gradientmail.commands import main
-from gradientmail.features.merging import spectral
 
 
 @pytest.fixture(autouse=True)
 def _small_models_are_cut(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("gradientmail.features.options.auto.CUT_FROM", 1)
+    monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 1)
 
 
 def new_model(seed=0):

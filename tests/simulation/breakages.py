@@ -15,6 +15,8 @@ from tests.simulation.endings import BY_LENGTH, ON_REQUEST
 from tests.simulator.scenarios import Fault, NodeScenario, Scenario, Strike
 from tests.simulator.store import Connection
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.merging.scaled import ScaledMerge
 from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.exchange import layout, payload_cache
@@ -39,9 +41,7 @@ from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.errors import LearnerReplaced
 from gradientmail.features.history.retention import KeptVersions
 from gradientmail.features.job.run_end import RunEnd
-from gradientmail.features.merging.scaled import ScaledMerge
 from gradientmail.features.metrics import best
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox

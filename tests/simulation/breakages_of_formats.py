@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.breakages import FAST, TWO, Breakage, scenario
 from tests.simulator.scenarios import Fault, Formats
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import add, convert, subtract
 from gradientmail.arithmetic.stored import Stored
@@ -16,7 +17,6 @@ from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.syncer import deltas, versions
 from gradientmail.core.syncer.aggregation import collector, update_rule
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.recipes import rule
 from gradientmail.node.joiner import Joiner
 from gradientmail.verification import arithmetic

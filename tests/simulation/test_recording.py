@@ -9,14 +9,14 @@ import pytest
 from tests.simulator.recording_mailbox import RecordingMailbox
 from tests.simulator.vector_formats import write_numbers
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.core.algorithm.precision import scale_name
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest

@@ -32,8 +32,8 @@ from tests.simulator.simulator import Simulation, simulate
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.features.metrics.keys import is_evaluations_key
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.verification import Violation
 

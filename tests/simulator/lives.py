@@ -25,12 +25,12 @@ from tests.simulator.vector_formats import Packed
 from tests.simulator.virtual_time import VirtualClock
 from tests.simulator.world import SimulatedNode, Training
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.lease_book import kept_seconds
 from gradientmail.errors import LearnerReplaced, MailboxUnavailable
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
 from gradientmail.features.job.keys import END, out_key
 from gradientmail.features.metrics.evaluations import Evaluation
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.grant_queue import GrantQueue, GrantSource
 from gradientmail.utils.spans import union
 

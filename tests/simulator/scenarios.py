@@ -11,7 +11,7 @@ from typing import Literal, get_args
 
 from tests.simulator.store import Connection
 
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.node.settings import Settings
 
 type BasicFault = Literal[

@@ -18,6 +18,8 @@ from typing import override
 from tests.simulator.vector import Vector, VectorBackend
 from tests.simulator.virtual_time import VirtualClock
 
+from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
 from gradientmail.core.learner.shared_state import Outgoing
@@ -26,8 +28,6 @@ from gradientmail.core.syncer.connection import NodeConnection
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import Event
 from gradientmail.features.job.stop_reasons import StopReason
-from gradientmail.features.options.auto import OptimizerKind
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.grant_queue import GrantQueue, GrantSource
 from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.mailbox.base import Mailbox

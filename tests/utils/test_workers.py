@@ -13,9 +13,9 @@ from tests.session.models import QUICK, net, train_step
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import gradientmail as gm
+from gradientmail.algorithm.merging import spectral
 from gradientmail.arithmetic.numpy.host import HOST_DEVICE
 from gradientmail.arithmetic.stored import Stored
-from gradientmail.features.merging import spectral
 from gradientmail.utils.buffers import HOST, BufferPool
 
 pytestmark = [

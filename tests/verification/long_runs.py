@@ -9,8 +9,8 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.features.options.diloco import DiLoCo
 
 SCHEDULE = Schedule(4, 2)
 

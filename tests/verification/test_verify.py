@@ -13,11 +13,11 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.core.algorithm import merge
 from gradientmail.core.exchange.compression import compress, decompress
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.records import Manifest
 from gradientmail.node.run import read_run
 from gradientmail.verification import INVARIANTS, Report, verify

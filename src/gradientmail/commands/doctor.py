@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arithmetic.numpy.compiler import arithmetic_line
 from gradientmail.commands.base import (
     FAULTY,
@@ -45,7 +46,6 @@ from gradientmail.commands.stores.examination import (
 from gradientmail.core.algorithm.options import PAYLOAD_DTYPES
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.scratch.budget import Budget, Where, default_folder, estimate
 from gradientmail.features.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.features.scratch.mapped_files import MappedFiles

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail import backend as backends
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.base import (
     URL_HELP,
     Subcommands,
@@ -24,7 +25,6 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import STORY
 from gradientmail.features.job.keys import STOPS
 from gradientmail.features.job.stop_requests import StopRequests
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.sweep import is_sweep_unfinished
 from gradientmail.mailbox.description import check_new_run, description_of

@@ -32,9 +32,9 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
+from gradientmail.algorithm.merging.rate_factor import SQRT
 from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
-from gradientmail.features.merging.rate_factor import SQRT
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
 from gradientmail.integrations.common.own_limit import fail_at_own_limit

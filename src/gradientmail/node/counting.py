@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.features.job.fields import Unit
-from gradientmail.features.options.auto import OptimizerKind
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,11 @@ only the job's first node knows its length, so that node completes the draft.
 
 from dataclasses import replace
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import MANIFEST_LIMIT
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.features.admission.keys import FORK_DRAFT
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.node.counting import Counting
 from gradientmail.node.records import Manifest

@@ -5,6 +5,11 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, NamedTuple, Protocol, cast, override
 
+from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.algorithm.rules import rules_of
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import fitting
@@ -42,11 +47,6 @@ from gradientmail.features.job.fields import Parent
 from gradientmail.features.job.run_end import RunEnd, ending_of
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.model_state.transfers import download_state
-from gradientmail.features.options.auto import JobKind, overriding, suits_recipe
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.options.fine_tuning import is_fine_tuning
-from gradientmail.features.options.rules import rules_of
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.outages.watch import OutageWatch
 from gradientmail.features.pausing.gate import Gate
 from gradientmail.features.rate_limit.budget import RequestBudget

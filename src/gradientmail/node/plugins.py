@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 
+from gradientmail.algorithm.run import FormatStamp
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.features.carry.loader import Carry, carries
@@ -17,7 +18,6 @@ from gradientmail.features.metrics.best import BestChoice, best_round
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.model_state.transfers import StateTransfers
 from gradientmail.features.model_state.versions import StateChoice
-from gradientmail.features.options.run import FormatStamp
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport
 from gradientmail.features.timing.prefetch import PrefetchingCommits

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Annotated, override
 
+from gradientmail.algorithm.fields import FormatRound, ModelManifest
 from gradientmail.core.exchange.exchange import RecordTypes
 from gradientmail.core.exchange.fields import annotated, sequence
 from gradientmail.features.clipping.fields import ClippedRound
@@ -12,7 +13,6 @@ from gradientmail.features.job.fields import JobManifest, JobParticipant, JobRou
 from gradientmail.features.job.seals import SealingExchange
 from gradientmail.features.metrics.fields import BestRound, MetricsParticipant, MetricsSnapshot
 from gradientmail.features.model_state.fields import StateManifest, StateRound, StateSnapshot
-from gradientmail.features.options.fields import FormatRound, ModelManifest
 from gradientmail.features.recipes.fields import RecipeParticipant, RecipeRound, RecipeSnapshot
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 

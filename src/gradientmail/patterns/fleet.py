@@ -8,10 +8,10 @@ from collections.abc import Callable
 from multiprocessing import parent_process
 from typing import NamedTuple
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.lease_book import LeaseBook
 from gradientmail.core.exchange.records import BEAT_SECONDS, Beat
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.records import Exchange
 from gradientmail.utils.open_sessions import OpenSession, process_tag

@@ -15,6 +15,7 @@ from typing import Any, Self
 from urllib.parse import parse_qs
 
 from gradientmail import backend as backends
+from gradientmail.algorithm.diloco import DiLoCo, given
 from gradientmail.backend.base import Backend
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events.advice import advised
@@ -22,7 +23,6 @@ from gradientmail.events.reporting import inform, print_from, shown_address
 from gradientmail.events.spelling import use_flags
 from gradientmail.features.admission.admission import LATE
 from gradientmail.features.departures.causes import SIGNAL_STATUS, STOPPED_STATUS
-from gradientmail.features.options.diloco import DiLoCo, given
 from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key, path_of

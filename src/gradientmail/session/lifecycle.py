@@ -11,6 +11,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
+from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import (
     LearnerReplaced,
     MailboxRefused,
@@ -32,8 +34,6 @@ from gradientmail.features.departures.causes import (
     is_effect_of_signal,
 )
 from gradientmail.features.job.stop_reasons import StopReason
-from gradientmail.features.options.auto import OptimizerKind
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.session import exit_status, launch
 from gradientmail.session.cell_watch import CellWatch

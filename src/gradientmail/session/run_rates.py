@@ -1,8 +1,8 @@
 """Reads the factor and the power by which a node adjusts its learning rate and its momentum."""
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.merging.rate_factor import MEASURED
 from gradientmail.events import MomentumShortened, RateScaled
-from gradientmail.features.merging.rate_factor import MEASURED
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.session.worker import Worker
 
 

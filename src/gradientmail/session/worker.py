@@ -11,13 +11,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import Callback
 from gradientmail.features.admission.admission import Intent, Statement
 from gradientmail.features.departures.causes import Cause
 from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.metrics.evaluations import Evaluation
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding
 from gradientmail.node.counting import Counting

@@ -12,7 +12,6 @@ Two translations need the live model, so the backends implement them, as ``bind_
 0.1.0 have some wrappers' attributes in their tensors' names, and exchange masks and MLX's unfrozen
 statistics. Runs up to 0.2.0 name the weights of Keras on PyTorch as that module does.
 
-Pickles name a class by its module, so ``gradientmail.algorithm``, ``gradientmail.runtime`` (0.8.0),
-and ``counting`` and ``membership`` in ``gradientmail.integrations`` (up to 0.7.0) remain as
-aliases.
+Pickles name a class by its module, so ``algorithm.partition``, ``runtime`` (0.8.0), and
+``counting`` and ``membership`` in ``integrations`` (up to 0.7.0) remain as aliases.
 """

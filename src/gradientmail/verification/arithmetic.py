@@ -10,6 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from gradientmail.algorithm.merging.buffers import MeanStep, step_of
+from gradientmail.algorithm.merging.rate_factor import LARGEST as LARGEST_GAIN
+from gradientmail.algorithm.merging.rate_factor import MEASURED
 from gradientmail.arithmetic.chunks import Chunk, each_chunk
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import (
@@ -36,9 +39,6 @@ from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
-from gradientmail.features.merging.buffers import MeanStep, step_of
-from gradientmail.features.merging.rate_factor import LARGEST as LARGEST_GAIN
-from gradientmail.features.merging.rate_factor import MEASURED
 from gradientmail.features.recipes.run import facts_of
 from gradientmail.node.records import Participant, RoundRecord
 from gradientmail.node.run import Run

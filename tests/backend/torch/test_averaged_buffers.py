@@ -13,9 +13,9 @@ from torch import nn
 
 import gradientmail as gm
 from gradientmail import commands
+from gradientmail.algorithm.merging.buffers import MeanStep
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.backend.torch.module import ModuleParameters
-from gradientmail.features.merging.buffers import MeanStep
 from gradientmail.node import joiner
 from gradientmail.verification import verify
 

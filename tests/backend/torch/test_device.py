@@ -21,6 +21,7 @@ from tests.session.models import QUICK, Keeping
 from torch import nn
 
 import gradientmail as gm
+from gradientmail.algorithm.merging.spectral import flatten
 from gradientmail.arithmetic.agreement import Agreement
 from gradientmail.arithmetic.numpy.host import HOST_DEVICE
 from gradientmail.arithmetic.operations import sum_of_squares
@@ -29,7 +30,6 @@ from gradientmail.backend import NumpyBackend, TorchDeviceBackend
 from gradientmail.backend.torch import model as torch_model
 from gradientmail.backend.torch.cuda import Reading
 from gradientmail.backend.torch.device import CudaDevice
-from gradientmail.features.merging.spectral import flatten
 from gradientmail.verification import verify
 
 ALGORITHM = gm.DiLoCo(

@@ -12,6 +12,7 @@ from tests.node.syncer.worlds import World, drift, happened, train_until
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
     LearnerMissing,
     ParametersStandStill,
@@ -21,7 +22,6 @@ from gradientmail.events import (
     TrainsWithout,
 )
 from gradientmail.features.diagnostics.attendance import ALONE
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 

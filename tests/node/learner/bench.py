@@ -6,6 +6,8 @@ from dataclasses import replace
 from tests.node.syncer.history import record
 from tests.node.syncer.worlds import Tiny
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.backend import backend_for
 from gradientmail.core.algorithm.schedule import Schedule
 from gradientmail.core.exchange.records import Ref
@@ -13,8 +15,6 @@ from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.shared_state import Arrival, SnapshotBuffer, Version
 from gradientmail.core.run import arrays_over
 from gradientmail.features.job.ledger import JobLedger
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.node.learner import Learner
 from gradientmail.node.records import Manifest, Participant
 from gradientmail.node.run import read_run

@@ -8,11 +8,11 @@ import torch
 from tests.node.learner.bench import Bench
 from tests.node.syncer.worlds import values
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.algorithm.schedule import Schedule
 from gradientmail.core.learner.due import NEVER, PublishCounters, due_at, enough_others, next_round
 from gradientmail.core.learner.shared_state import Repair
 from gradientmail.events import Aligned
-from gradientmail.features.options.diloco import DiLoCo
 
 SCHEDULE = Schedule(10, 3)  # due at 3, 6, 10, 13, 16, 20, …: gaps 3, 3, 4
 

@@ -3,8 +3,8 @@
 import pytest
 from tests.node.learner.bench import Bench
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Aligned
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.shared_state import SharedState
 
 

@@ -9,12 +9,12 @@ from tests.node.syncer.history import check_history, records
 from tests.node.syncer.worlds import World, delta_payload, happened, plant_snapshot
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.layout import snapshot_key
 from gradientmail.core.syncer.fetcher import TRIES
 from gradientmail.core.syncer.publisher import REPLACEMENTS
 from gradientmail.errors import ProtocolError
 from gradientmail.events import LearnerLost, TaskFailed
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 

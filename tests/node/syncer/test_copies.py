@@ -13,6 +13,7 @@ from tests.node.syncer.worlds import World, train_until
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.arithmetic.chunks import Chunk
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.outer import OuterStep, Transition
@@ -20,7 +21,6 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer import publisher
 from gradientmail.core.syncer.deltas import DeltaPayload
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 

@@ -10,6 +10,7 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
     Event,
     LearnerAppeared,
@@ -19,7 +20,6 @@ from gradientmail.events import (
     LeasesLeftOver,
     RoundCommitted,
 )
-from gradientmail.features.options.diloco import DiLoCo
 
 LINK = Connection(0.05)
 

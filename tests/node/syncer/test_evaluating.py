@@ -7,10 +7,10 @@ import pytest
 from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.features.metrics.keys import EVALUATIONS_ALL
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.utils.clock import Flag
 
 

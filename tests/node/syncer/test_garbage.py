@@ -19,10 +19,10 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 from tests.sizes import full_size
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.records import ROUND_LIMIT
 from gradientmail.core.syncer.aggregation.round_record import MOST_REJECTED
 from gradientmail.events import LearnerLost, LeaseLost, TaskFailed
-from gradientmail.features.options.diloco import DiLoCo
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

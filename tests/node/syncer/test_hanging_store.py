@@ -10,7 +10,7 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
 
 

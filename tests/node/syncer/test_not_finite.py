@@ -27,10 +27,10 @@ from tests.node.syncer.worlds import (
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.core.algorithm.merge_rules import WeightedMean
 from gradientmail.events import ParametersNotFinite, ParametersOutOfRange
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.verification import verify

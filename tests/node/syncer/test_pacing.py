@@ -10,10 +10,10 @@ from tests.simulator.quotas import Account
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import LearnerLost, QuotaFound, RoundSeen, StoreThrottled, StoreUnavailable
 from gradientmail.features.diagnostics.curves import period_limit
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.wrapped import WrappedMailbox
 

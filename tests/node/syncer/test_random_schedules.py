@@ -21,7 +21,7 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 
 EXAMPLES = 12
 

@@ -32,10 +32,10 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.records import Beat
 from gradientmail.errors import LearnerReplaced
 from gradientmail.events import LeaseLost, LeaseRenewed, RunCreated
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 

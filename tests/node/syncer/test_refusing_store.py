@@ -6,8 +6,8 @@ import pytest
 from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MailboxRefused
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 

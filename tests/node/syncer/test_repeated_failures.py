@@ -11,11 +11,11 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.store import SimulatedMailbox
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.syncer.failures import Failures
 from gradientmail.errors import MailboxRefused
 from gradientmail.events import TaskFailed
 from gradientmail.events.base import Event
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 

@@ -19,9 +19,9 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs.bill import PlannedRun, requests_of
 from gradientmail.events import Event, RoundSeen, SnapshotPublished
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import Operation
 
 POLL = 0.5

@@ -9,8 +9,8 @@ from tests.simulator.store import Connection, SimulatedMailbox
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost, StoreUnavailable, TaskFailed, TookOver
-from gradientmail.features.options.diloco import DiLoCo
 
 ALGORITHM = DiLoCo(sync_every=6, fragments=2, in_flight=2, quorum_size=2)
 

@@ -17,8 +17,8 @@ from tests.simulator.store import Connection, SimulatedStore
 from tests.simulator.virtual_time import VirtualClock
 from tests.simulator.world import SimulatedNode, Training
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox

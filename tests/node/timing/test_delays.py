@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail.features.options.schedule import FlexibleSchedule
+from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.features.timing.adaptive import AdaptivePolicy
 from gradientmail.features.timing.fields import Period
 from gradientmail.features.timing.period import Capacity, Traffic, choose, limits

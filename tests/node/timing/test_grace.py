@@ -9,13 +9,13 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.events import (
     RoundCommitted,
     RoundSeen,
     TookOver,
 )
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import Exchange
 

@@ -11,7 +11,7 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.verification import verify
 
 LINK = Connection(0.05)

@@ -13,10 +13,10 @@ from tests.simulator.quotas import Account
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs.positions import cursors_at
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.features.job.keys import out_key
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.cursors import RETAINED, read_cursor
 from gradientmail.features.sharding.grant_queue import TIMEOUT_SECONDS, GrantSource
 from gradientmail.features.sharding.keys import CURSORS, cursor_prefix

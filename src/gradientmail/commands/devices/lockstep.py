@@ -10,12 +10,12 @@ import math
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.torch.backend import TorchDeviceBackend
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.commands.runs.records import read_records
 from gradientmail.features.metrics.fields import LOSS
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.node.records import Exchange
 from gradientmail.session.session import Session

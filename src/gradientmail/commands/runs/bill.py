@@ -12,6 +12,9 @@ from functools import cached_property
 from statistics import fmean, harmonic_mean
 from typing import Any
 
+from gradientmail.algorithm.auto import for_size, resolve
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.core.syncer.polling.polls import (
     LEASE_POLLS,
     LEASE_ROUNDS,
@@ -20,9 +23,6 @@ from gradientmail.core.syncer.polling.polls import (
 )
 from gradientmail.core.syncer.settings import REMOTE_POLL
 from gradientmail.features.diagnostics.curves import period_steps
-from gradientmail.features.options.auto import for_size, resolve
-from gradientmail.features.options.diloco import DiLoCo, shortest_period
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.timing import period
 from gradientmail.features.timing.costs import GB, Costs, Sizes, costs_of
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from dataclasses import asdict
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import PlannedRun, Prices
 from gradientmail.commands.runs.conditions import few_intervals
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.timing.costs import EGRESS
 
 GPU_BYTES = 2**29

@@ -4,9 +4,9 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from gradientmail.algorithm.auto import THIN
 from gradientmail.commands.runs.bill import PlannedRun
 from gradientmail.events.base import shown_seconds
-from gradientmail.features.options.auto import THIN
 from gradientmail.features.timing import period
 
 MEGABIT_BYTES = 125e3

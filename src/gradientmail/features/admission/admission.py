@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.backend.base import Parameters
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.polling.run_poller import RunPoller
@@ -32,8 +34,6 @@ from gradientmail.features.admission.upgrade import jobs as upgrade
 from gradientmail.features.admission.upgrade.code import with_todays_hashes
 from gradientmail.features.job.keys import END
 from gradientmail.features.model_state.keys import CONSTANTS, MODEL_FILES
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.sharding.catalog import Catalog
 from gradientmail.features.sharding.recognizer import has_several_data_sets
 from gradientmail.utils.project_sources import project_sources

@@ -17,6 +17,7 @@ from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from gradientmail.algorithm.fine_tuning import FROZEN
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.constants import Constant, is_float
 from gradientmail.backend.state import Values, array_over
@@ -28,7 +29,6 @@ from gradientmail.features.admission.jobs import Job
 from gradientmail.features.admission.upgrade import frozen as upgrade
 from gradientmail.features.model_state.stored_constants import read_constants
 from gradientmail.features.model_state.transfers import download_state
-from gradientmail.features.options.fine_tuning import FROZEN
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import astuple
 from statistics import fmean
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Fragment
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.fields import ClippedParticipant, ClippedRound, Direction, Usual
-from gradientmail.features.options.run import ConfiguredRun
 
 FEW = 16
 """The norm of fewer elements than this is too noisy to identify an outlier."""

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun, has_slices
 from gradientmail.core.exchange.records import Fields, Participant
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
@@ -12,7 +13,6 @@ from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.fields import ClippedParticipant, Direction, Usual
 from gradientmail.features.clipping.guard import FEW, Guard
-from gradientmail.features.options.run import ConfiguredRun, has_slices
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec
 

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.syncer.facts import Fact, RoundRead
 from gradientmail.events import MailboxCaution
 from gradientmail.features.diagnostics.fields import TalliedRound
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.timing.costs import EGRESS, GB, costs_of, soft_delete_dollars
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of

@@ -2,6 +2,8 @@
 
 from collections.abc import Container, Iterator
 
+from gradientmail.algorithm.fields import ModelManifest
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.algorithm.precision import QUANTIZED
 from gradientmail.core.syncer.facts import DeltaSent, Fact, RoundRead
 from gradientmail.events import (
@@ -12,8 +14,6 @@ from gradientmail.events import (
 )
 from gradientmail.events.reporting import is_due
 from gradientmail.features.clipping.fields import ClippedParticipant, ClippedRound
-from gradientmail.features.options.fields import ModelManifest
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.upgrade.statistics import missing_statistics
 
 ALIKE = 3

@@ -4,6 +4,7 @@ Most of these checks are *observers*, which take the facts of ``core/syncer/fact
 events. None of them changes a run.
 """
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.syncer.facts import Fact, Observe
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Callback
@@ -18,7 +19,6 @@ from gradientmail.features.diagnostics.model import Movement, Outliers
 from gradientmail.features.diagnostics.progress import ProgressReporter
 from gradientmail.features.job.fields import JobManifest
 from gradientmail.features.job.state import JobState
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.clock import Clock
 
 

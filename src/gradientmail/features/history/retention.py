@@ -8,10 +8,10 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
 from gradientmail.core.syncer.retention import ReadRecord, Retention
-from gradientmail.features.options.run import ConfiguredRun
 
 
 class KeptVersions(Retention):

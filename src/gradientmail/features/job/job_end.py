@@ -15,6 +15,7 @@ through the fragments. A flush would end the run with rounds that have only one 
 import math
 from collections.abc import Callable
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.learner.due import NEVER
 from gradientmail.core.learner.flush import Flush
 from gradientmail.core.learner.hooks import Due, StepGate
@@ -26,7 +27,6 @@ from gradientmail.features.job.holdings import CountReason
 from gradientmail.features.job.overrun import OVERRUN_STEPS, Overrun
 from gradientmail.features.job.pace import Pace
 from gradientmail.features.job.state import JobState, Supply
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.outages.watch import OutageState
 from gradientmail.utils.spans import union
 

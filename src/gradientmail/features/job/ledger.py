@@ -16,10 +16,10 @@ from dataclasses import replace
 from functools import cached_property, reduce
 from itertools import chain
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import Participant, RoundRecord
 from gradientmail.features.job.fields import JobManifest, JobParticipant, JobRound
 from gradientmail.features.job.holdings import CountReason, Goal, Holding, Positions
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.spans import Spans, common, size_of, union
 
 ALMOST = math.nextafter(1.0, 0.0)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
@@ -19,7 +20,6 @@ from gradientmail.features.job.keys import END, out_among
 from gradientmail.features.job.ledger import JobLedger, ledger_of
 from gradientmail.features.job.seals import RoundSealed, SealingExchange
 from gradientmail.features.job.stop_requests import StopRequests
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.clock import Signal
 
 

@@ -2,10 +2,10 @@
 
 from typing import override
 
+from gradientmail.algorithm.fields import FormatRound
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.features.options.fields import FormatRound
 from gradientmail.upgrade import records as upgrade
 
 SEAL = b'{"sealed":true}'

@@ -15,12 +15,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.features.metrics.fields import Best, BestRound, MetricsSnapshot
-from gradientmail.features.options.run import ConfiguredRun
 
 
 def offers_in(run: ConfiguredRun, evaluations: Iterable[Evaluation]) -> list[Best]:

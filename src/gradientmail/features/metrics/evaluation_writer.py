@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.context import Context
@@ -21,7 +22,6 @@ from gradientmail.events.reporting import in_words
 from gradientmail.features.metrics.best import best_of, better, offers_in, recent_offers
 from gradientmail.features.metrics.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
 from gradientmail.features.metrics.fields import LOSS, Best, Metrics
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 
 PAUSE_POLLS = 60

@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.merging.rate_factor import effective_nodes, rounded_nodes
+from gradientmail.algorithm.merging.summing import DeltaCounts
 from gradientmail.core.algorithm.merge_rules import MergeRule
 from gradientmail.core.algorithm.options import OUTER_LR
-from gradientmail.features.merging.rate_factor import effective_nodes, rounded_nodes
-from gradientmail.features.merging.summing import DeltaCounts
-from gradientmail.features.options.diloco import DiLoCo
 
 FEWEST_MEASURED = 8
 """The fewest elements of a fragment that ``measure`` is called for, but for the largest.

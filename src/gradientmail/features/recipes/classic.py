@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import override
 
+from gradientmail.algorithm.diloco import is_published
+from gradientmail.algorithm.merge_rules import Sum
+from gradientmail.algorithm.merging import summing
+from gradientmail.algorithm.merging.rate_factor import LARGEST, SQRT, rounded_nodes
+from gradientmail.algorithm.merging.summing import DeltaCounts
 from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
-from gradientmail.features.merging import summing
-from gradientmail.features.merging.rate_factor import LARGEST, SQRT, rounded_nodes
-from gradientmail.features.merging.rules import Sum
-from gradientmail.features.merging.summing import DeltaCounts
-from gradientmail.features.options.diloco import is_published
 from gradientmail.features.recipes.base import (
     Choice,
     Cosines,

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from statistics import geometric_mean
 from typing import override
 
+from gradientmail.algorithm.merge_rules import Spectral, Sum
+from gradientmail.algorithm.merging import summing
+from gradientmail.algorithm.merging.rate_factor import LARGEST, rounded_nodes
+from gradientmail.algorithm.merging.summing import DeltaCounts
 from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
-from gradientmail.features.merging import summing
-from gradientmail.features.merging.rate_factor import LARGEST, rounded_nodes
-from gradientmail.features.merging.rules import Spectral, Sum
-from gradientmail.features.merging.summing import DeltaCounts
 from gradientmail.features.recipes import gain
 from gradientmail.features.recipes.base import (
     Choice,

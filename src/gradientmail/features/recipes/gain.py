@@ -26,8 +26,8 @@ as they do when the model oscillates. The turning is ``c·(c − a)``.
 import math
 from collections.abc import Sequence
 
-from gradientmail.features.merging.rate_factor import LARGEST, effective_nodes
-from gradientmail.features.merging.summing import DeltaCounts
+from gradientmail.algorithm.merging.rate_factor import LARGEST, effective_nodes
+from gradientmail.algorithm.merging.summing import DeltaCounts
 
 GROWTH = 8.0
 CLEAR = 0.55

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from statistics import fmean, geometric_mean, median
 from typing import override
 
+from gradientmail.algorithm.merging.rate_factor import MEASURED, NODE_COUNTS, SHORTFALL
+from gradientmail.algorithm.merging.summing import DeltaCounts
 from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
-from gradientmail.features.merging.rate_factor import MEASURED, NODE_COUNTS, SHORTFALL
-from gradientmail.features.merging.summing import DeltaCounts
 from gradientmail.features.recipes import gain
 from gradientmail.features.recipes.base import (
     Choice,

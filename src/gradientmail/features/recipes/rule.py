@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 from typing import override
 
+from gradientmail.algorithm import rules
+from gradientmail.algorithm.merging.buffers import step_of
 from gradientmail.arithmetic.chunks import Chunk, each_chunk
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import Combination
@@ -18,8 +20,6 @@ from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.clipping.rule import Clipping
 from gradientmail.features.job.bookkeeping import samples_after
 from gradientmail.features.job.fields import JobParticipant
-from gradientmail.features.merging.buffers import step_of
-from gradientmail.features.options import rules
 from gradientmail.features.recipes.base import Cosines, Measured, RecentRounds, Round
 from gradientmail.features.recipes.fields import RecipeParticipant, RecipeRound, RecipeSnapshot
 from gradientmail.features.recipes.run import RecipeRun

@@ -3,6 +3,13 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from gradientmail.algorithm.auto import suits_recipe
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.fields import ModelManifest
+from gradientmail.algorithm.merge_rules import Sum
+from gradientmail.algorithm.merging.rate_factor import MEASURED
+from gradientmail.algorithm.merging.scaled import ScaledDelta, ScaledMerge, root_mean_square
+from gradientmail.algorithm.run import ConfiguredRun, has_slices
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import sum_of_squares
 from gradientmail.arithmetic.stored import Stored
@@ -12,13 +19,6 @@ from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.run import Fragment
 from gradientmail.features.job.fields import JobParticipant
-from gradientmail.features.merging.rate_factor import MEASURED
-from gradientmail.features.merging.rules import Sum
-from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge, root_mean_square
-from gradientmail.features.options.auto import suits_recipe
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.options.fields import ModelManifest
-from gradientmail.features.options.run import ConfiguredRun, has_slices
 from gradientmail.features.recipes.base import FEWEST_MEASURED, Choice, Norms, Recipe, Round
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.fields import RecipeParticipant, RecipeRound

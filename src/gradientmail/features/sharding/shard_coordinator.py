@@ -11,6 +11,7 @@ from random import Random
 from statistics import median_low
 from typing import Any, NamedTuple
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
@@ -20,7 +21,6 @@ from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.job.state import JobState
 from gradientmail.features.job.trail import Trail
 from gradientmail.features.metrics.best import best_of
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.queues.keys import QUEUE_OPEN
 from gradientmail.features.sharding import claims
 from gradientmail.features.sharding.account import Account, RunPoint

@@ -4,10 +4,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.core.algorithm.precision import QUANTIZED
 from gradientmail.core.run import Fragment
-from gradientmail.features.merging.rules import Spectral
-from gradientmail.features.options.diloco import DiLoCo, shortest_period
 from gradientmail.features.timing import period
 from gradientmail.features.timing.period import Capacity, Limit, Traffic
 from gradientmail.features.timing.policy import STRETCH

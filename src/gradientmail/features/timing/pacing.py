@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import override
 
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange import node_ids
 from gradientmail.core.exchange.records import Fields, RoundRecord
 from gradientmail.core.learner.shared_state import Outgoing
@@ -14,7 +15,6 @@ from gradientmail.core.syncer.aggregation.pacing import Pacing, RoundTiming
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.job.fields import JobManifest, JobRound
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.timing.controller import PeriodController
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 from gradientmail.features.timing.loop_load import LoopCosts

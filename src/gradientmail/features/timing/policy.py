@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple, override
 
+from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.waits import RoundDurations
 from gradientmail.core.timing import Timing
-from gradientmail.features.options.schedule import FlexibleSchedule
 from gradientmail.features.timing.fields import Period, TimedRound, TimedSnapshot
 from gradientmail.features.timing.period import PeriodChoice, Traffic
 

@@ -10,10 +10,10 @@ pseudo-gradients no longer have to be downloaded at all.
 from collections import Counter
 from collections.abc import Mapping
 
+from gradientmail.algorithm.diloco import shortest_period
+from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.node_ids import is_merger
 from gradientmail.core.syncer.polling.roster import Roster
-from gradientmail.features.options.diloco import shortest_period
-from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.timing import period
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot

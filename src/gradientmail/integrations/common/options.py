@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.node_ids import learner_id_of
 from gradientmail.events import Event, log_events
 from gradientmail.events.reporting import EventEmitter, checked
 from gradientmail.features.admission.jobs import Job
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.planned_session import TotalSamples, with_total

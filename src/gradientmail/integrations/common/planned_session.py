@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Any, Literal
 from weakref import WeakValueDictionary
 
+from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.features.admission.admission import Statement
 from gradientmail.features.admission.jobs import Job
 from gradientmail.features.job.stop_reasons import StopReason
-from gradientmail.features.options.auto import OptimizerKind
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.node.arguments import check_algorithm
 from gradientmail.session.job.plan import JobPlan

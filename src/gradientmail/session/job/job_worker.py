@@ -5,12 +5,12 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event
 from gradientmail.features.admission.admission import Statement
 from gradientmail.features.job.fields import LoopState, Unit
 from gradientmail.features.job.state import RunState
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.utils.open_sessions import RankBroadcast

@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.features.job.fields import Unit
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.counting import Counting
 
 UNITS = {

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from torch.optim import Optimizer
 
-from gradientmail.features.options.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.session.loop.optimizer_settings import (
     Group,
     as_numbers,

@@ -18,9 +18,9 @@ from tests.simulator.store import Connection, SimulatedMailbox
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.syncer.aggregation.collector import judge
 from gradientmail.events import SnapshotRejected
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import SnapshotRecord
 

@@ -11,9 +11,9 @@ from tests.node.syncer.worlds import Archive, World, happened, model_of, train_u
 from tests.simulator.store import Connection, SimulatedMailbox
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import GradientMailError, PayloadCorrupt
 from gradientmail.events import MomentumLost, RoundCommitted, SnapshotRejected, TaskFailed
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 

@@ -7,8 +7,8 @@ import pytest
 from tests.node.syncer.worlds import Archive, World
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.records import Exchange
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)

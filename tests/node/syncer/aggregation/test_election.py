@@ -13,6 +13,7 @@ from tests.simulator.store import Connection, SimulatedMailbox
 from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.simulator.world import SimulatedNode, train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
     LearnerLeft,
     LearnerLost,
@@ -21,7 +22,6 @@ from gradientmail.events import (
     RoundSuperseded,
     TookOver,
 )
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call
 

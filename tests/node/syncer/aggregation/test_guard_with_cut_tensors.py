@@ -14,10 +14,10 @@ from tests.simulator.world import train_together
 from tests.sizes import full_size
 
 import gradientmail as gm
+from gradientmail.algorithm.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
-from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.node.records import RoundRecord
 from gradientmail.utils.clock import at_once
 from gradientmail.utils.schema import TensorSpec

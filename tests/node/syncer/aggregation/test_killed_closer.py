@@ -15,7 +15,7 @@ from tests.node.syncer.worlds import (
 )
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 STEPS = 5

@@ -5,8 +5,8 @@ import asyncio
 from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.records import Exchange
 
 

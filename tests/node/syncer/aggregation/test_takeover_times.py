@@ -11,13 +11,13 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.events import (
     LeaseRenewed,
     RoundCommitted,
     TookOver,
 )
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 

@@ -10,9 +10,9 @@ import pytest
 from tests.node.syncer.worlds import World, train_until
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.layout import BlobKey
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.utils.clock import Flag

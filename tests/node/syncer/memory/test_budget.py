@@ -12,9 +12,9 @@ from tests.lasting_runs import leave_lasting_run
 
 import gradientmail as gm
 from gradientmail import events
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.commands import main
 from gradientmail.core.syncer import run_discovery
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.scratch import budget
 from gradientmail.features.scratch.machine import available_memory
 from gradientmail.features.timing.costs import costs_of

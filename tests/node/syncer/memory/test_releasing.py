@@ -17,6 +17,7 @@ from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
+from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.arithmetic.operations import combined, fill
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.numpy.backend import NumpyBackend
@@ -30,7 +31,6 @@ from gradientmail.core.syncer.aggregation.round_record import participants_of
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.memory import Memory
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.recipes import base as recipes
 from gradientmail.features.scratch.folder import Scratch
 from gradientmail.features.scratch.mapped_files import MappedFiles

@@ -8,7 +8,7 @@ import pytest
 from tests.node.syncer.worlds import World, drift
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo
 
 
 @pytest.mark.parametrize("closer", ["a", "b"])

@@ -7,8 +7,8 @@ from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, happened, train_until
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerMissing
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 USUAL = {"poll": 0.5, "lease_every": 38.0, "lease_timeout": 120.0}

@@ -7,8 +7,8 @@ import pytest
 from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import RoundCommitted, RoundSeen, SnapshotPublished
-from gradientmail.features.options.diloco import DiLoCo
 
 
 async def after(rounds):

@@ -6,9 +6,9 @@ import pytest
 from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
 from gradientmail.events import TaskFailed
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.records import RoundRecord
 

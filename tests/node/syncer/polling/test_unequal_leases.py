@@ -8,10 +8,10 @@ from tests.node.syncer.worlds import World, happened, train_until
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange.layout import beat_key
 from gradientmail.core.exchange.lease_book import LeaseBook
 from gradientmail.events import LearnerLost
-from gradientmail.features.options.diloco import DiLoCo
 
 
 async def joined(timeout, others=1):

@@ -6,9 +6,9 @@ node, have only the hashes in their manifests.
 
 from collections.abc import Mapping
 
+from gradientmail.algorithm.fields import ModelManifest
 from gradientmail.backend.fingerprints import END, SKETCH
 from gradientmail.core.exchange.records import Manifest
-from gradientmail.features.options.fields import ModelManifest
 
 HASHED = 4
 """A row of hashes has this many members: the shape, two hashes of values, and one of signs."""

@@ -16,7 +16,7 @@ import math
 from collections.abc import Sequence
 from typing import Protocol
 
-from gradientmail.features.merging.rate_factor import effective_nodes
+from gradientmail.algorithm.merging.rate_factor import effective_nodes
 
 LARGEST_MOMENTUM = 0.75
 """β stops here, at a gain of 4. With more, late commits make the model oscillate."""

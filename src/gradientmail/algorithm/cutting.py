@@ -7,9 +7,9 @@ pseudo-gradients vary too much in norm for outlier clipping.
 
 from collections.abc import Container, Sequence
 
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.merging.spectral import BLOCK
 from gradientmail.core.algorithm.partition import partition
-from gradientmail.features.merging.spectral import BLOCK
-from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.utils.schema import Schema, TensorSpec
 from gradientmail.utils.slices import SliceSpec, is_slice_name, slice_of
 

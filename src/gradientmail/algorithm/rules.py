@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from gradientmail.features.merging.rate_factor import MEASURED
-from gradientmail.features.options.diloco import DiLoCo, is_published
+from gradientmail.algorithm.diloco import DiLoCo, is_published
+from gradientmail.algorithm.merging.rate_factor import MEASURED
 
 STEPS_TO_FOLLOW = 48
 """A run of unknown length is expected to go on for this many steps."""

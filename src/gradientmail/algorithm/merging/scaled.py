@@ -6,10 +6,10 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import override
 
+from gradientmail.algorithm.merging.summing import coefficients
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.tensor_deltas import EPSILON, NOISE, Delta, TensorDeltas
-from gradientmail.features.merging.summing import coefficients
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec
 

@@ -13,11 +13,11 @@ from functools import partial
 from random import Random
 from statistics import fmean
 
+from gradientmail.algorithm.merging.spectral import matrix_shape
 from gradientmail.arithmetic.chunks import each_chunk
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import sum_of_squares
 from gradientmail.arithmetic.stored import Stored
-from gradientmail.features.merging.spectral import matrix_shape
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import byte_offset, whole_of, whole_schema
 

@@ -10,13 +10,13 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail.algorithm.merging.scaled import ScaledDeltas
 from gradientmail.arithmetic.chunks import Chunk, each_chunk
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.formulas import scaled
 from gradientmail.arithmetic.operations import Combination
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.tensor_deltas import NOISE
-from gradientmail.features.merging.scaled import ScaledDeltas
 from gradientmail.utils.schema import BLOCK
 from gradientmail.utils.slices import whole_of
 

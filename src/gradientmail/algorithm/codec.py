@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict
 from typing import Any
 
+from gradientmail.algorithm.merge_rules import MERGE_RULES
 from gradientmail.core.algorithm.options import CHOICES, decode_options
-from gradientmail.features.merging.rules import MERGE_RULES
 from gradientmail.upgrade.options import stored_options
 from gradientmail.utils.formats import FORMAT, check_format
 

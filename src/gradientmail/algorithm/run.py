@@ -4,17 +4,17 @@ import math
 from collections.abc import Container, Mapping, Sequence
 from typing import override
 
+from gradientmail.algorithm.cutting import fragment_specs
+from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.fields import ModelManifest
+from gradientmail.algorithm.merging.buffers import ExactSpec
+from gradientmail.algorithm.older_versions import older_versions
+from gradientmail.algorithm.resolved import read_options
+from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.plugins import Attachment
-from gradientmail.features.merging.buffers import ExactSpec
-from gradientmail.features.options.cutting import fragment_specs
-from gradientmail.features.options.diloco import DiLoCo, shortest_period
-from gradientmail.features.options.fields import ModelManifest
-from gradientmail.features.options.older_versions import older_versions
-from gradientmail.features.options.resolved import read_options
-from gradientmail.features.options.schedule import FlexibleSchedule
 from gradientmail.utils.schema import Schema, TensorSpec
 from gradientmail.utils.slices import SliceSpec
 

@@ -1,1 +1,0 @@
-"""Further merge rules, and the merging of clipped deltas, slices and buffers."""
