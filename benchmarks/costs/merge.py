@@ -28,9 +28,9 @@ from gradientmail.core.exchange.records import Beat
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.core.running_node import Executors
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.records import Exchange, SnapshotRecord
+from gradientmail.node.records import Exchange, ExtendedSnapshot
 from gradientmail.node.run import read_run
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 from gradientmail.utils.loop_thread import LoopThread
@@ -70,7 +70,7 @@ async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
         key_of = partial(layout.snapshot_blob_key, number, learner)
         stored = await payloads.store(await payloads.seal(PayloadBuffer(buffer, form), key_of))
         counts = 10 * (number + 1), 10, 80, number // FRAGMENTS, number - 1, 0.1
-        record = SnapshotRecord(learner, number, *counts, run.digest, False, stored.ref)
+        record = ExtendedSnapshot(learner, number, *counts, run.digest, False, stored.ref)
         await exchange.put_snapshot(record)
         await mailbox.put_if_absent(layout.beat_key(learner, 1), Beat().to_bytes())
 
@@ -88,7 +88,7 @@ async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> 
 
     executors = Executors(offload=thread.offload, hashing=thread.hash, has_disk=False)
     chosen = getattr(backends, BACKENDS[backend])()
-    settings = Settings(node_ids.merger_id(), poll_interval=0.005, backend=chosen)
+    settings = ExtendedSettings(node_ids.merger_id(), poll_interval=0.005, backend=chosen)
     merger = DedicatedAggregator(mailbox, settings, chosen, executors, listen)
     running = asyncio.ensure_future(merger.run())
     await asyncio.wait([running, asyncio.ensure_future(done.wait())], return_when="FIRST_COMPLETED")

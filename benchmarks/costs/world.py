@@ -18,8 +18,8 @@ from pathlib import Path
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
 from gradientmail.events import Event
-from gradientmail.node.records import RoundRecord
-from gradientmail.node.settings import Settings
+from gradientmail.node.records import ExtendedRound
+from gradientmail.node.settings import ExtendedSettings
 
 sys.path.append(str(Path(__file__).parents[2]))
 from tests.simulator.store import Connection, SimulatedStore
@@ -38,7 +38,7 @@ class World:
 
     nodes: int
     virtual_seconds: int
-    records: tuple[RoundRecord, ...]
+    records: tuple[ExtendedRound, ...]
     objects: int
     cpu_seconds: float
 
@@ -73,7 +73,9 @@ def run_world(nodes: int, seconds: int, *, sync_every: int = 500) -> World:
         values = {f"w{place}": [float(place)] * 4 for place in range(FRAGMENTS)}
         return SimulatedNode(
             mailbox=store.view(Connection(latency_seconds=0.05)),
-            settings=Settings(f"n{number:04d}", 10.0, lease_every=600.0, lease_timeout=1800.0),
+            settings=ExtendedSettings(
+                f"n{number:04d}", 10.0, lease_every=600.0, lease_timeout=1800.0
+            ),
             algorithm=algorithm,
             training=Training(Vector(values), _nudge, steps_at_once=10**6),
             seed=number,
@@ -84,12 +86,12 @@ def run_world(nodes: int, seconds: int, *, sync_every: int = 500) -> World:
         await node.join()
         await node.train(seconds)
 
-    async def main() -> tuple[tuple[RoundRecord, ...], int]:
+    async def main() -> tuple[tuple[ExtendedRound, ...], int]:
         all_nodes = [make(number) for number in range(nodes)]
         await asyncio.gather(*map(live, all_nodes))
         keys = await store.mailbox.list("")
         rounds = [key for key in keys if layout.parse_round_key(key) is not None]
-        found = [RoundRecord.from_bytes(await store.mailbox.get(key) or b"") for key in rounds]
+        found = [ExtendedRound.from_bytes(await store.mailbox.get(key) or b"") for key in rounds]
         for node in all_nodes:
             await node.kill()
         return tuple(found), len(keys)

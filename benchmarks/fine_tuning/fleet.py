@@ -12,7 +12,7 @@ from tests.simulator.world import SimulatedNode, Training
 import gradientmail as gm
 from fine_tuning.tasks import Task
 from fine_tuning.trainer import Trainer, shuffled_rows
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 
 KILLED_AT = 0.3
@@ -71,7 +71,9 @@ class SharedJob:
             optimizer=kind_of([trainer.optimizer]) if fleet.scales_rate else None,
         )
         link = self._store.view(Connection(latency_seconds=0.03))
-        node = SimulatedNode(link, Settings(f"node-{index}"), self._algorithm, training, seed=index)
+        node = SimulatedNode(
+            link, ExtendedSettings(f"node-{index}"), self._algorithm, training, seed=index
+        )
         if fleet.scales_rate:
             scale_rates(
                 trainer.optimizer,

@@ -24,8 +24,8 @@ from gradientmail.features.job.seals import SEAL
 from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
-from gradientmail.node.records import RoundRecord
-from gradientmail.node.settings import Settings
+from gradientmail.node.records import ExtendedRound
+from gradientmail.node.settings import ExtendedSettings
 from planning.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from planning.host import DISK_MBIT, ROUND_TRIPS, HostLink
 from planning.scaling import SlowHost, ignore, timed_spectra
@@ -115,7 +115,7 @@ class Simulation:
         self._task = TASKS[fleet.task]
         _, small_model = self._new_trainer(seed=0)
         self.scale = fleet.parameters / sum(tensor.size for tensor in small_model.values())
-        self.records: list[RoundRecord] = []
+        self.records: list[ExtendedRound] = []
         self._store = SimulatedStore(seed=seed)
         self._clock = VirtualClock()
         self._links: list[SimulatedMailbox] = []
@@ -191,7 +191,7 @@ class Simulation:
             merging.cancel()
         for key in await self._store.mailbox.list(layout.ROUNDS):
             if (data := await self._store.mailbox.get(key)) != SEAL:
-                self.records.append(RoundRecord.from_bytes(data))
+                self.records.append(ExtendedRound.from_bytes(data))
         newest = max(processes, key=lambda process: process.node.learner.rounds_seen)
         return newest.trainer.held_out_loss(), self._clock.now()
 
@@ -217,7 +217,7 @@ class Simulation:
         host = SlowHost(self.scale)
         link = self._link(MERGER_MBIT, MERGER_MBIT)
         executors = Executors(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
-        settings = Settings(
+        settings = ExtendedSettings(
             "merge--1",
             lease_every=BEAT_SECONDS,
             quick_poll=QUICK_POLL,
@@ -307,7 +307,7 @@ class Simulation:
             step_seconds=fleet.step_seconds / speed * (1 + 0.02 * index / fleet.nodes),
             samples=task.batch,
         )
-        settings = Settings(
+        settings = ExtendedSettings(
             f"node-{index}",
             quick_poll=QUICK_POLL,
             is_billed=index != fleet.host,

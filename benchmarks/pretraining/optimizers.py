@@ -24,7 +24,7 @@ from tests.simulator.world import SimulatedNode, Training, train_together
 from torch.amp import GradScaler
 
 import gradientmail as gm
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from pretraining import FRAGMENTS
 
@@ -98,7 +98,9 @@ async def together(args: argparse.Namespace) -> float:
         kind = kind_of(trainer.optimizers.values())
         training = Training(trainer.model, trainer.step, seconds, BATCH, optimizer=kind)
         link = store.view(Connection(latency_seconds=0.03))
-        nodes.append(SimulatedNode(link, Settings(f"node-{index}"), algorithm, training, index))
+        nodes.append(
+            SimulatedNode(link, ExtendedSettings(f"node-{index}"), algorithm, training, index)
+        )
         scale_as_a_session(trainer, nodes[-1])
     await train_together(nodes, args.steps)
     newest = max(range(args.nodes), key=lambda index: nodes[index].learner.rounds_seen)

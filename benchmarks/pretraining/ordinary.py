@@ -28,7 +28,7 @@ from tests.simulator.world import SimulatedNode, Training
 import gradientmail as gm
 from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import RoundCommitted
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from pretraining import FRAGMENTS
 from pretraining.numpy_model import Trainer, held_out_loss
 
@@ -79,7 +79,7 @@ def together(schedule: str, steps: int, factors: Sequence[float], options: gm.Di
             step_seconds=STEP_SECONDS * (1 + 0.005 * index),
             samples=BATCH,
         )
-        settings = Settings(f"node-{index}", quick_poll=QUICK_POLL)
+        settings = ExtendedSettings(f"node-{index}", quick_poll=QUICK_POLL)
         node = SimulatedNode(store.view(FOLDER), settings, options, training, seed=index)
         await node.join()
         await node.train(steps)

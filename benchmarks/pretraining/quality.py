@@ -24,7 +24,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from pretraining import FRAGMENTS
 from pretraining.stack import Stack
@@ -91,7 +91,7 @@ async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
             optimizer=kind_of([optimizer]),
         )
         link = store.view(Connection(latency_seconds=0.01))
-        settings = Settings(f"node-{index}")
+        settings = ExtendedSettings(f"node-{index}")
         nodes.append(SimulatedNode(link, settings, options, training, seed=index))
     await asyncio.gather(*(node.join() for node in nodes))
     state = nodes[0].learner.run_state  # the stacked models share one optimizer

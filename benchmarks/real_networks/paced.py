@@ -12,7 +12,7 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from real_networks.network import publish
 
 STEP_SECONDS = 1.0
@@ -67,7 +67,7 @@ async def periods(url: str, rounds: int, fragments: int) -> dict[str, object]:
         return {}
     mailbox = gm.open_mailbox(url)
     keys = await mailbox.list(layout.ROUNDS)
-    records = [RoundRecord.from_bytes(await mailbox.get(key)) for key in keys[:rounds]]
+    records = [ExtendedRound.from_bytes(await mailbox.get(key)) for key in keys[:rounds]]
     pairs = zip(records, records[fragments:], strict=False)
     plans = [record.period for record in records if record.period]
     return {

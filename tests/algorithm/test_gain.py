@@ -18,7 +18,7 @@ from gradientmail.features.job.seals import SEAL
 from gradientmail.features.recipes.base import Choice, Cosines, Measured, Round
 from gradientmail.features.recipes.node_rates import RateFactor
 from gradientmail.features.recipes.run import recipe_of
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.verification import verify
 
 RUN = gm.DiLoCo.auto(rate_factor=MEASURED, sync_every=4, sync_warmup=0, fragments=2)
@@ -65,7 +65,7 @@ def descend(rate, algorithm=RUN, steps=48):
 def records_of(world):
     stored = sorted(world.archive.ever.items())
     rounds = (ever[0] for key, ever in stored if key.startswith("rounds/"))
-    return [RoundRecord.from_bytes(data) for data in rounds if data != SEAL]
+    return [ExtendedRound.from_bytes(data) for data in rounds if data != SEAL]
 
 
 def reached(world):

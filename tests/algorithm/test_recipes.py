@@ -23,7 +23,7 @@ from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.fine_tuning import FineTuning
 from gradientmail.features.recipes.pretraining import Pretraining
 from gradientmail.features.recipes.run import recipe_of
-from gradientmail.node.records import Manifest, RoundRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedRound
 from gradientmail.node.run import read_run
 from gradientmail.verification import verify
 
@@ -48,7 +48,7 @@ class Job:
         stored = sorted(self.world.archive.ever.items())
         self.objects = {key: found[0] for key, found in stored if not key.startswith("leases/")}
         rounds = (data for key, data in self.objects.items() if key.startswith("rounds/"))
-        self.records = [RoundRecord.from_bytes(data) for data in rounds if data != SEAL]
+        self.records = [ExtendedRound.from_bytes(data) for data in rounds if data != SEAL]
 
     def _add_node(self, number, move, noise, passes, *, scales):
         def change(model, _):
@@ -181,7 +181,7 @@ def test_buffers_that_agree_on_any_data_do_not_count_as_an_oscillation():
         node.training = replace(node.training, average_buffers=True)
     run_virtual(lambda: train_together(world.nodes, 24))
     found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
-    records = list(map(RoundRecord.from_bytes, found))
+    records = list(map(ExtendedRound.from_bytes, found))
     assert min(record.cosine for record in records) > 0.99
     assert {record.damping for record in records} == {0}
 
@@ -259,7 +259,7 @@ def test_a_fragment_of_a_few_elements_does_not_outvote_a_large_one(fine_tuning):
         node.training = replace(node.training, optimizer="ordinary")
     run_virtual(lambda: train_together(world.nodes, 48))
     found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
-    records = [RoundRecord.from_bytes(data) for data in found if data != SEAL]
+    records = [ExtendedRound.from_bytes(data) for data in found if data != SEAL]
     records.sort(key=lambda record: record.round)
     steps = {(record.gain, record.damping) for record in records[10:20]}
     assert steps == {(1 if fine_tuning else 2, 0)}
@@ -387,5 +387,5 @@ def test_a_node_that_refuses_the_options_of_a_newer_version_says_to_upgrade(newe
     stored = json.loads(Job(down_a_slope, nodes=1, steps=1).objects["manifest.json"])
     stored["algorithm"] |= newer
     with pytest.raises(ProtocolError) as refusal:
-        read_run(Manifest.from_bytes(json.dumps(stored).encode()))
+        read_run(ExtendedManifest.from_bytes(json.dumps(stored).encode()))
     assert str(refusal.value).count("upgrade") == 1

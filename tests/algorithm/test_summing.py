@@ -16,7 +16,7 @@ import gradientmail as gm
 from gradientmail.algorithm.merging.summing import gain_of, momentum_for
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.errors import ProtocolError
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.verification import verify
 
 SUM = gm.DiLoCo.auto(merge=gm.Sum(), rate_factor="sqrt", sync_every=6, sync_warmup=0, fragments=2)
@@ -127,14 +127,14 @@ def test_verify_recomputes_the_commits_from_the_recorded_factors():
     assert report.violations == ()
     assert report.recomputed == report.rounds >= 8
 
-    record = RoundRecord.from_bytes(objects["rounds/0000000006.json"])
+    record = ExtendedRound.from_bytes(objects["rounds/0000000006.json"])
     swapped = zip(record.participants, reversed(record.participants), strict=True)
     parts = tuple(replace(part, rate_factor=other.rate_factor) for part, other in swapped)
     objects[record.key] = replace(record, participants=parts).to_bytes()
     assert asyncio.run(verify(objects, backend=TorchBackend(), swept=False)).violations
 
     with pytest.raises(ProtocolError, match="rate_factor"):
-        RoundRecord.from_bytes(record.to_bytes().replace(b'"rate_factor":', b'"rate_factor":-'))
+        ExtendedRound.from_bytes(record.to_bytes().replace(b'"rate_factor":', b'"rate_factor":-'))
 
 
 def test_other_runs_store_no_factor():

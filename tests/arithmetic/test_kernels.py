@@ -21,7 +21,7 @@ from gradientmail.arithmetic.numpy.host import Host
 from gradientmail.arithmetic.operations import convert
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.verification import verify
 
 
@@ -87,7 +87,7 @@ def train(backend, dtype):
                     array[:] += random.normal(0, 0.1, array.shape).astype(dtype)
                 session.step(samples=1)
     keys = asyncio.run(mailbox.list("rounds/"))
-    return mailbox, [RoundRecord.from_bytes(asyncio.run(mailbox.get(key))) for key in keys[:3]]
+    return mailbox, [ExtendedRound.from_bytes(asyncio.run(mailbox.get(key))) for key in keys[:3]]
 
 
 @pytest.mark.parametrize("dtype", [ml_dtypes.bfloat16, np.float32, np.float16])

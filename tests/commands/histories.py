@@ -10,7 +10,7 @@ import gradientmail as gm
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import Beat, Estimates, Ref
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
-from gradientmail.node.records import Manifest, Participant, RoundRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedParticipant, ExtendedRound
 
 STEPS = 10
 BATCH = 8
@@ -31,7 +31,7 @@ def lease(learner, *, ago=1.0, joined_ago=1e6, every=None):
 
 def evaluate(values, name="eval_loss", ago=0.0, model="commit"):
     """Store the evaluations ``{round: value}`` of the learner ``a`` as one batch."""
-    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
+    run_id = ExtendedManifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
     found = [Evaluation(name, x, "a", n, time.time() - ago, model) for n, x in values.items()]
     asyncio.run(EvaluationLog(gm.FilesystemMailbox("run"), run_id).append(found))
 
@@ -63,12 +63,14 @@ def history(
         parts = [(name, made(number) * steps(name), steps(name)) for name in learners(number)]
         samples += sum(BATCH * count for _, _, count in parts)
         usual = {"rejected": (), "quorum_seconds": 9.0, "grace_seconds": 0.5}
-        record = RoundRecord(
+        record = ExtendedRound(
             round=number,
             step=(number + 1) * STEPS,
             fragment=number % fragments,
             version=number // fragments + 1,
-            participants=tuple(Participant(*x, BATCH * x[2], 1.0, metrics=metrics) for x in parts),
+            participants=tuple(
+                ExtendedParticipant(*x, BATCH * x[2], 1.0, metrics=metrics) for x in parts
+            ),
             cosine=cosine(number),
             theta=ref,
             outer=ref,

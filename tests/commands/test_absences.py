@@ -25,14 +25,14 @@ from gradientmail.features.departures.keys import (
 from gradientmail.features.departures.node_histories import histories_of, successors_of
 from gradientmail.features.departures.records import Departure, write_departure
 from gradientmail.features.job.keys import stop_key
-from gradientmail.node.records import Exchange, Manifest
+from gradientmail.node.records import Exchange, ExtendedManifest
 
 TOKEN = "0" * 16
 
 
 def depart(learner, reason, detail="", run_id=None):
     exchange = Exchange(gm.FilesystemMailbox("run"))
-    manifest = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes())
+    manifest = ExtendedManifest.from_bytes(Path("run", layout.MANIFEST).read_bytes())
     exchange.run_id = run_id or manifest.run_id
     departure = Departure(learner, reason, 3, TOKEN, detail, time.time() - 600)
     asyncio.run(write_departure(exchange, departure))

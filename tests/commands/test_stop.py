@@ -19,7 +19,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import Beat
 from gradientmail.features.departures.keys import JournalKey, journal_key
 from gradientmail.features.job.keys import STOPS, parse_stop_key, stop_key
-from gradientmail.node.records import Exchange, Manifest
+from gradientmail.node.records import Exchange, ExtendedManifest
 
 
 def requests():
@@ -145,7 +145,7 @@ def test_a_request_that_cannot_be_written_leaves_the_older_one(cli, monkeypatch)
 def test_only_a_loop_that_ignores_a_stop_is_said_to(is_restarted, cli):
     history()
     plant(stop_key("round", 5), b"{}")
-    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
+    run_id = ExtendedManifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
     join = JournalKey(8 if is_restarted else 0, 0, "a", "joined", "0" * 16)
     plant(journal_key(run_id, join), b"{}")
     plant(layout.beat_key("a", 1), Beat(join.token, at=time.time()).to_bytes())

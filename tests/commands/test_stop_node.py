@@ -22,7 +22,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.features.job.keys import OUT
 from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.metrics.fields import mean_loss
-from gradientmail.node.records import Exchange, RoundRecord
+from gradientmail.node.records import Exchange, ExtendedRound
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),
@@ -155,7 +155,7 @@ def test_the_evaluations_of_a_node_that_is_left_out_do_not_count_for_the_run():
 
 def test_the_loss_of_a_node_that_is_left_out_does_not_count_for_the_run():
     history(1)
-    record = RoundRecord.from_bytes(Path("run", layout.round_key(0)).read_bytes())
+    record = ExtendedRound.from_bytes(Path("run", layout.round_key(0)).read_bytes())
     good, hot = record.participants
     hot = replace(hot, scale=0.0, metrics=(("loss", 50.0),))
     assert mean_loss([replace(record, participants=(good, hot))]) == 3.0

@@ -26,7 +26,12 @@ from gradientmail.events.base import shown_seconds
 from gradientmail.features.diagnostics.fields import Start
 from gradientmail.features.job import holdings
 from gradientmail.features.sharding import catalog, cursors
-from gradientmail.node.records import Manifest, Participant, RoundRecord, SnapshotRecord
+from gradientmail.node.records import (
+    ExtendedManifest,
+    ExtendedParticipant,
+    ExtendedRound,
+    ExtendedSnapshot,
+)
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -157,12 +162,12 @@ def command(module: ModuleType) -> str:
 
 def record_fields() -> str:
     kinds = {
-        "manifest": Manifest,
-        "round": RoundRecord,
-        "a round's participant": Participant,
+        "manifest": ExtendedManifest,
+        "round": ExtendedRound,
+        "a round's participant": ExtendedParticipant,
         "a round's update": records.Update,
         "a round's estimates": records.Estimates,
-        "snapshot": SnapshotRecord,
+        "snapshot": ExtendedSnapshot,
         "reference to a payload": records.Ref,
         "claim": records.Claim,
         "beat": records.Beat,

@@ -35,7 +35,7 @@ from gradientmail.core.exchange.payload_cache import _open
 from gradientmail.core.exchange.records import Beat, Claim, Ref
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.features.queues.keys import arrival_key, parse_arrival_key
-from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedRound, ExtendedSnapshot
 from gradientmail.node.run import read_run
 from gradientmail.utils.schema import TensorSpec
 
@@ -63,7 +63,7 @@ STORED = bytes(compression.compress(LAYOUT, PAYLOAD, take))
 
 
 def record(
-    decode: Callable[[bytes], Beat | Claim | Manifest | RoundRecord | SnapshotRecord],
+    decode: Callable[[bytes], Beat | Claim | ExtendedManifest | ExtendedRound | ExtendedSnapshot],
 ) -> Target:
     """What is read comes out again, and is read as the same."""
 
@@ -81,7 +81,7 @@ def record(
 def manifest(data: bytes) -> object:
     """A manifest, and the run that it describes."""
     try:
-        found = Manifest.from_bytes(data)
+        found = ExtendedManifest.from_bytes(data)
         return read_run(found).fragments
     except ProtocolError:
         return None
@@ -152,8 +152,8 @@ def check_key_parsers(key: str) -> bool:
 TARGETS: dict[str, Target] = {
     "claim": record(Claim.from_bytes),
     "beat": record(Beat.from_bytes),
-    "snapshot": record(SnapshotRecord.from_bytes),
-    "round": record(RoundRecord.from_bytes),
+    "snapshot": record(ExtendedSnapshot.from_bytes),
+    "round": record(ExtendedRound.from_bytes),
     "manifest": manifest,
     "payload": payload,
     "frame": frame,

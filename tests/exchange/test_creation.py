@@ -14,14 +14,14 @@ from gradientmail.core.exchange.records import Estimates, Ref
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.node.records import Exchange, Manifest, RoundRecord
+from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedRound
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import payloads_in
 
 SHA256 = "a" * 64
 REF = Ref(layout.round_blob_key(0, SHA256, layout.RAW_EXT), SHA256, 1)
 NONE = Estimates(None, None, None)
-RECORD = RoundRecord(0, 1, 0, 1, (), (), None, REF, REF, None, 0.0, 0.0, NONE)
+RECORD = ExtendedRound(0, 1, 0, 1, (), (), None, REF, REF, None, 0.0, 0.0, NONE)
 
 
 class Denying(MemoryMailbox):
@@ -119,7 +119,7 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     mailbox = MemoryMailbox()
     init = layout.init_blob_key(0, SHA256, layout.RAW_EXT)
     plan = (tuple(spec.name for spec in many),)
-    manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a")
+    manifest = ExtendedManifest(many, plan, {}, (Ref(init, SHA256, 1),), "a")
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
         asyncio.run(Exchange(mailbox).create_manifest(manifest))
     assert asyncio.run(mailbox.list("")) == ()

@@ -9,16 +9,16 @@ from tests.recordings import GOLDEN, ROOT
 from gradientmail.core.exchange import compression, layout
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.core.exchange.records import Ref
-from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedRound, ExtendedSnapshot
 from gradientmail.utils.safetensors_file import Slot
 from gradientmail.utils.schema import TensorSpec, schema_digest
 
 every_run = pytest.mark.parametrize("run", RUNS)
 
 
-def manifest_of(run: str) -> Manifest:
+def manifest_of(run: str) -> ExtendedManifest:
     """The run's manifest."""
-    return Manifest.from_bytes(recorded(run, "manifest.json")["manifest.json"])
+    return ExtendedManifest.from_bytes(recorded(run, "manifest.json")["manifest.json"])
 
 
 def coded(specs: list[TensorSpec], dtype: str | None) -> PayloadLayout:
@@ -41,11 +41,11 @@ def payloads(run: str) -> Iterator[tuple[Ref, PayloadLayout, str | None]]:
     for p, ref in enumerate(manifest.init):
         yield ref, PayloadLayout(fragments[p]), None
     for data in recorded(run, "snapshots/*/*.json").values():
-        snapshot = SnapshotRecord.from_bytes(data)
+        snapshot = ExtendedSnapshot.from_bytes(data)
         fragment = fragments[snapshot.round % len(fragments)]
         yield snapshot.payload, coded(fragment, delta), None
     for data in recorded(run, "rounds/*.json").values():
-        record = RoundRecord.from_bytes(data)
+        record = ExtendedRound.from_bytes(data)
         fragment = fragments[record.fragment]
         update = record.update
         digest = None if update is None else update.theta_digest
@@ -81,14 +81,14 @@ def test_every_payload_is_what_its_record_says(run: str) -> None:
 def test_snapshots_carry_the_digest_of_the_schema(run: str) -> None:
     digest = schema_digest(manifest_of(run).schema)
     for data in recorded(run, "snapshots/*/*.json").values():
-        assert SnapshotRecord.from_bytes(data).schema_digest == digest
+        assert ExtendedSnapshot.from_bytes(data).schema_digest == digest
 
 
 @every_run
 def test_rounds_follow_their_arithmetic(run: str) -> None:
     fragments = len(manifest_of(run).plan)
     for key, data in recorded(run, "rounds/*.json").items():
-        record = RoundRecord.from_bytes(data)
+        record = ExtendedRound.from_bytes(data)
         r = layout.parse_round_key(key)
         assert r is not None
         assert (record.round, record.fragment) == (r, r % fragments)

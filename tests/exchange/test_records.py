@@ -21,16 +21,16 @@ from gradientmail.core.exchange.records import (
     expect_key,
 )
 from gradientmail.errors import ProtocolError
-from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedRound, ExtendedSnapshot
 
-type Decode = Callable[[bytes], Claim | Beat | Manifest | SnapshotRecord | RoundRecord]
+type Decode = Callable[[bytes], Claim | Beat | ExtendedManifest | ExtendedSnapshot | ExtendedRound]
 
 DECODERS: dict[str, Decode] = {
-    "manifest": Manifest.from_bytes,
+    "manifest": ExtendedManifest.from_bytes,
     "claim": Claim.from_bytes,
     "beat": Beat.from_bytes,
-    "snapshot": SnapshotRecord.from_bytes,
-    "round": RoundRecord.from_bytes,
+    "snapshot": ExtendedSnapshot.from_bytes,
+    "round": ExtendedRound.from_bytes,
 }
 PATTERNS = {
     "manifest": "manifest.json",
@@ -61,12 +61,14 @@ def test_recorded_records_are_written_back_byte_for_byte(run: str, kind: str) ->
     for key, data in recorded(run, PATTERNS[kind]).items():
         record = DECODERS[kind](data)
         assert record.to_bytes() == data, key
-        if isinstance(record, (SnapshotRecord, RoundRecord)):
+        if isinstance(record, (ExtendedSnapshot, ExtendedRound)):
             assert expect_key(record, key) is record
 
 
 def test_members_have_the_values_recorded() -> None:
-    record = RoundRecord.from_bytes(recorded("bf16-f4-zstd", "rounds/0000000005.json").popitem()[1])
+    record = ExtendedRound.from_bytes(
+        recorded("bf16-f4-zstd", "rounds/0000000005.json").popitem()[1]
+    )
     assert (record.round, record.step, record.fragment, record.version) == (5, 36, 1, 3)
     assert [participant.learner for participant in record.participants] == ["node-0", "node-1"]
     assert record.participants[1].weight == 1792.0
@@ -79,7 +81,7 @@ def test_members_have_the_values_recorded() -> None:
 
 
 def test_a_manifest_is_read_whole() -> None:
-    manifest = Manifest.from_bytes(EXAMPLES["manifest"])
+    manifest = ExtendedManifest.from_bytes(EXAMPLES["manifest"])
     assert str(manifest.schema[0]) == "BF16[8, 24]"
     assert manifest.plan[1] == ("head.weight", "up.bias", "up.weight")
     assert manifest.algorithm["merge"] == {"direct_pattern": "embed", "kind": "rda"}
@@ -216,7 +218,7 @@ def test_every_member_is_required_and_typed(kind: str) -> None:
 
 def test_an_error_names_the_place_the_value_and_what_is_expected() -> None:
     with pytest.raises(ProtocolError) as caught:
-        RoundRecord.from_bytes(changed("round", ("participants", 1, "steps"), "six"))
+        ExtendedRound.from_bytes(changed("round", ("participants", 1, "steps"), "six"))
     assert str(caught.value) == (
         "round.participants[1].steps is 'six', expected an integer from 0 to 9223372036854775807"
     )
@@ -304,13 +306,13 @@ def test_invalid_values_are_refused(kind: str, path: tuple[str | int, ...], new:
 @pytest.mark.parametrize("path", [("quorum_seconds",), ("estimates", "quorum")])
 def test_a_negative_wait_of_version_0_4_0_is_read_as_zero(path: tuple[str, ...]) -> None:
     stored, meant = (changed("round", path, seconds) for seconds in (-0.027, 0.0))
-    assert RoundRecord.from_bytes(stored) == RoundRecord.from_bytes(meant)
+    assert ExtendedRound.from_bytes(stored) == ExtendedRound.from_bytes(meant)
 
 
 def test_an_overflowing_float_is_refused() -> None:
     data = EXAMPLES["manifest"].replace(b'"mixing":0.0', b'"mixing":1e999')
     with pytest.raises(ProtocolError, match=r"manifest\.algorithm"):
-        Manifest.from_bytes(data)
+        ExtendedManifest.from_bytes(data)
 
 
 @pytest.mark.parametrize(
@@ -343,7 +345,7 @@ def test_unusual_values_that_a_correct_node_may_write_are_kept(
 
 
 def test_a_constructor_refuses_what_readers_would() -> None:
-    record = RoundRecord.from_bytes(EXAMPLES["round"])
+    record = ExtendedRound.from_bytes(EXAMPLES["round"])
     with pytest.raises(ValueError, match="participants"):
         replace(record, participants=record.participants[::-1])
     with pytest.raises(ValueError, match="round 1"):
@@ -353,7 +355,7 @@ def test_a_constructor_refuses_what_readers_would() -> None:
 
 
 def test_a_record_under_another_key_is_refused() -> None:
-    record = SnapshotRecord.from_bytes(EXAMPLES["snapshot"])
+    record = ExtendedSnapshot.from_bytes(EXAMPLES["snapshot"])
     with pytest.raises(ProtocolError, match="snapshots/0000000001/node-0"):
         expect_key(record, layout.snapshot_key(1, "node-0"))
 

@@ -17,7 +17,7 @@ from tests.processes.chaos_bucket import Bucket
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.commands.verify import check
 from gradientmail.core.exchange.layout import parse_round_key
-from gradientmail.node.records import Manifest
+from gradientmail.node.records import ExtendedManifest
 from gradientmail.node.run import read_run
 from gradientmail.verification import Violation, verify
 
@@ -76,7 +76,7 @@ def test_thin_and_adaptive_runs_survive_chaos(
     store = Folder(tmp_path / "run")
     store.description["options"] = options
     suffer(tmp_path, store, chaos_seed, chaos_seconds)
-    run = read_run(Manifest.from_bytes((store.folder / "manifest.json").read_bytes()))
+    run = read_run(ExtendedManifest.from_bytes((store.folder / "manifest.json").read_bytes()))
     assert (run.algorithm.full_every == 4) == ("thin" in options)
     assert run.algorithm.adaptive == ("auto" in options)
 

@@ -46,8 +46,8 @@ from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.learner import Learner
-from gradientmail.node.records import Exchange, RoundRecord, SnapshotRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import Exchange, ExtendedRound, ExtendedSnapshot
+from gradientmail.node.run import ExtendedRun
 from gradientmail.node.running_node import RunningNode
 from gradientmail.verification.reading import memory
 
@@ -82,7 +82,7 @@ class Breakage:
 
 
 def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def commit(self: Exchange, record: RoundRecord) -> RoundRecord:
+    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
         await self.mailbox.delete([layout.round_key(record.round)])
         await self.mailbox.put_if_absent(layout.round_key(record.round), record.to_bytes())
         return record
@@ -138,8 +138,10 @@ def _accepts(reason: str) -> Patch:
 
 def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     _accepts("zero_steps")(monkeypatch)
-    original = Run.weight
-    monkeypatch.setattr(Run, "weight", lambda *counts, **how: original(*counts, **how) or 1.0)
+    original = ExtendedRun.weight
+    monkeypatch.setattr(
+        ExtendedRun, "weight", lambda *counts, **how: original(*counts, **how) or 1.0
+    )
     monkeypatch.setattr(
         "gradientmail.features.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),
@@ -162,7 +164,7 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
             if number == round_number and learner not in collector.accepted:
                 raw = await exchange.snapshot(number, learner)
                 if raw is not None:
-                    collector.accepted[learner] = late = SnapshotRecord.from_bytes(raw)
+                    collector.accepted[learner] = late = ExtendedSnapshot.from_bytes(raw)
                     listed = replace(
                         collector.participants[0],
                         learner=learner,
@@ -201,10 +203,16 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Run.merge
+    original = ExtendedRun.merge
 
     def merge(
-        self: Run, device: Any, fragment: Any, parts: Any, take: Any, facts: Any, **state: Any
+        self: ExtendedRun,
+        device: Any,
+        fragment: Any,
+        parts: Any,
+        take: Any,
+        facts: Any,
+        **state: Any,
     ) -> Any:
         parts = list(parts)
         return original(
@@ -217,11 +225,11 @@ def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
             **state,
         )  # not verify
 
-    monkeypatch.setattr(Run, "merge", merge)
+    monkeypatch.setattr(ExtendedRun, "merge", merge)
 
 
 def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def outer(self: OuterStateCache, record: RoundRecord, _: Any) -> Payload | None:
+    async def outer(self: OuterStateCache, record: ExtendedRound, _: Any) -> Payload | None:
         return self._outers.get(record.fragment)
 
     monkeypatch.setattr(OuterStateCache, "_outer", outer)
@@ -230,7 +238,7 @@ def drops_momentum_on_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
 def keeps_its_state_while_others_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     original = OuterStateCache._outer
 
-    async def outer(self: OuterStateCache, record: RoundRecord, fragment: Any) -> Payload | None:
+    async def outer(self: OuterStateCache, record: ExtendedRound, fragment: Any) -> Payload | None:
         return self._outers.get(record.fragment) or await original(self, record, fragment)
 
     monkeypatch.setattr(OuterStateCache, "_outer", outer)
@@ -310,7 +318,7 @@ _running: set[asyncio.Task[None]] = set()
 def claims_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Exchange.commit
 
-    async def commit(self: Exchange, record: RoundRecord) -> RoundRecord:
+    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
         await self.claim(record.round + 1, 1, record.participants[0].learner)
         return await original(self, record)
 
@@ -420,10 +428,10 @@ def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RecipeRule, "weigh", weigh)
 
 
-def _commits(change: Callable[[RoundRecord], RoundRecord]) -> Patch:
+def _commits(change: Callable[[ExtendedRound], ExtendedRound]) -> Patch:
     original = Exchange.commit
 
-    async def commit(self: Exchange, record: RoundRecord) -> RoundRecord:
+    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
         return await original(self, change(record))
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:

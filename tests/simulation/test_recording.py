@@ -17,7 +17,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
+from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedSnapshot
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory
@@ -46,7 +46,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
     fragment = cut_into_fragments(SCHEMA, algorithm)[0]
     theta = fragment.theta.blank(memory)
     first = await _store(payloads, partial(layout.init_blob_key, 0), fragment.theta, theta)
-    manifest = Manifest(
+    manifest = ExtendedManifest(
         schema=SCHEMA,
         plan=(("w",),),
         algorithm=algorithm.to_json(),
@@ -62,7 +62,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
         delta[start : start + len(damage)] = damage
     key_of = partial(layout.snapshot_blob_key, 0, "a")
     payload = await _store(payloads, key_of, fragment.delta, delta)
-    record = SnapshotRecord(
+    record = ExtendedSnapshot(
         learner="a",
         round=0,
         local_step=1,

@@ -15,8 +15,8 @@ from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.sharding.cursors import Cursor
-from gradientmail.node.records import RoundRecord, SnapshotRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import ExtendedRound, ExtendedSnapshot
+from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}
@@ -30,7 +30,7 @@ ROUNDING = 1e-5
 """The relative error allowed in an averaged buffer, since a commit computes its sums in fp32."""
 
 
-def expected_delta(run: Run, outgoing: Outgoing) -> memoryview:
+def expected_delta(run: ExtendedRun, outgoing: Outgoing) -> memoryview:
     """The bytes that a snapshot's payload must have: ``anchor − θ`` in fp32, rounded once."""
     fragment = run.fragments[outgoing.fragment]
     payload = PayloadBuffer(fragment.delta.blank(memory), fragment.delta)
@@ -47,7 +47,7 @@ def delta_numbers(fragment: Fragment, delta: Payload) -> dict[str, list[float]]:
 
 
 def delta_fault(
-    run: Run, record: SnapshotRecord, delta: Payload, most_a_step: float
+    run: ExtendedRun, record: ExtendedSnapshot, delta: Payload, most_a_step: float
 ) -> tuple[str, str] | None:
     """Return the invariant that a pseudo-gradient violates, with a description; else None.
 
@@ -68,8 +68,8 @@ def delta_fault(
 
 
 def buffer_faults(
-    run: Run,
-    record: RoundRecord,
+    run: ExtendedRun,
+    record: ExtendedRound,
     deltas: Mapping[str, Payload],
     before: CommittedState,
     after: CommittedState,

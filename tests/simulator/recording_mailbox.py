@@ -36,8 +36,8 @@ from gradientmail.features.sharding.cursors import Cursor, read_cursor
 from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.records import Exchange, Manifest, RoundRecord, SnapshotRecord
-from gradientmail.node.run import Run, read_run
+from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedRound, ExtendedSnapshot
+from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.utils.clock import at_once
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import CommitChecker
@@ -94,9 +94,9 @@ class RecordingMailbox(MemoryMailbox):
         """
         super().__init__()
         self.violations: list[Violation] = []
-        self.records: list[RoundRecord] = []
+        self.records: list[ExtendedRound] = []
         """Every commit, in order."""
-        self.run: Run | None = None
+        self.run: ExtendedRun | None = None
         self.most_objects = 0
         self.most_beats = 0
         self.operations = 0
@@ -261,7 +261,7 @@ class RecordingMailbox(MemoryMailbox):
         chain.append(cursor)
 
     def _check_manifest(self, data: bytes) -> None:
-        self.run = read_run(Manifest.from_bytes(data))
+        self.run = read_run(ExtendedManifest.from_bytes(data))
         self._run_id = self.run.manifest.run_id
         self._commits = CommitChecker(
             self.run, Exchange(self), self._backend, self._report_violation
@@ -286,7 +286,7 @@ class RecordingMailbox(MemoryMailbox):
                 self.report("order", key, "the claim before it is not there")
 
     def _check_snapshot(self, number: int, learner: str, key: str, data: bytes) -> None:
-        record = SnapshotRecord.from_bytes(data)
+        record = ExtendedSnapshot.from_bytes(data)
         if number < len(self.records):  # no aggregator will merge it, and its payload may be swept
             if record.payload.key in self._objects:
                 self._delta(record)
@@ -311,7 +311,7 @@ class RecordingMailbox(MemoryMailbox):
                     f"{counted} are in a commit",
                 )
 
-    def _check_kept_delta(self, record: SnapshotRecord) -> None:
+    def _check_kept_delta(self, record: ExtendedSnapshot) -> None:
         """Find a kept pseudo-gradient among the expected ones, to check its commit."""
         assert self.run is not None
         assert self._commits is not None
@@ -330,7 +330,7 @@ class RecordingMailbox(MemoryMailbox):
         mixing = self.run is None or self.run.algorithm.mixing
         return not mixing and learner not in self._restarted
 
-    def _check_delta(self, record: SnapshotRecord) -> None:
+    def _check_delta(self, record: ExtendedSnapshot) -> None:
         """Check that a pseudo-gradient can be merged, and matches its node's snapshot."""
         delta = self._delta(record)
         if delta is None or self.run is None:
@@ -343,7 +343,7 @@ class RecordingMailbox(MemoryMailbox):
         if expected is not None and record.steps and sha256_hex(delta.buffer) not in expected:
             self.report("deltas", record.key, "its delta is not that of a snapshot, rounded once")
 
-    def _delta(self, record: SnapshotRecord) -> Payload | None:
+    def _delta(self, record: ExtendedSnapshot) -> Payload | None:
         """Fetch a snapshot's payload. If it is corrupt, record a violation and return None."""
         run = self.run
         commits = self._commits
@@ -364,7 +364,7 @@ class RecordingMailbox(MemoryMailbox):
             if not self.is_finished():
                 self.report("end", key, "it is sealed, but the run's end is not due")
             return
-        record = RoundRecord.from_bytes(data)
+        record = ExtendedRound.from_bytes(data)
         for violation in record_violations(self.run, number, record):
             self._report_violation(violation)
         fragment = self.run.schedule.fragment(number)
@@ -404,7 +404,7 @@ class RecordingMailbox(MemoryMailbox):
         """
         key = layout.snapshot_key(number, learner)
         try:
-            record = SnapshotRecord.from_bytes(self._objects.get(key, b""))
+            record = ExtendedSnapshot.from_bytes(self._objects.get(key, b""))
         except ProtocolError as error:
             self.report("snapshots", key, str(error))
             return None
@@ -420,12 +420,12 @@ class RecordingMailbox(MemoryMailbox):
         if self.run is None:
             return []
 
-        async def read(number: int) -> RoundRecord:
+        async def read(number: int) -> ExtendedRound:
             return self.records[number]
 
         return at_once(self.run.retention(len(self.records) - 1, read).stale(self._objects))
 
-    def _payloads_of(self, record: RoundRecord, *, is_newest: bool) -> set[str]:
+    def _payloads_of(self, record: ExtendedRound, *, is_newest: bool) -> set[str]:
         """The keys that it takes to read a version, and to go on from one of the two newest."""
         assert self.run is not None
         if not self.run.algorithm.full_every:
@@ -437,7 +437,7 @@ class RecordingMailbox(MemoryMailbox):
             keys.add(chain[record.whole - 1].theta.key)
         return keys
 
-    def _payloads_of_best(self, record: RoundRecord) -> set[str]:
+    def _payloads_of_best(self, record: ExtendedRound) -> set[str]:
         """The keys that it takes to read the best state that ``record`` names."""
         assert self.run is not None
         end = record.best.round + 1 if record.best else 0
@@ -512,7 +512,7 @@ class RecordingMailbox(MemoryMailbox):
         """Whether a snapshot can be merged. If it cannot, its node may delete and replace it."""
         run = self.run
         try:
-            record = SnapshotRecord.from_bytes(self._objects[key])
+            record = ExtendedSnapshot.from_bytes(self._objects[key])
         except ProtocolError:
             return False
         if run is None or record.payload.key not in self._objects:

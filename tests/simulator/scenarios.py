@@ -12,7 +12,7 @@ from typing import Literal, get_args
 from tests.simulator.store import Connection
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 
 type BasicFault = Literal[
     "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"
@@ -142,10 +142,12 @@ class Scenario:
         is_requested = any(fault.kind == "end_run" for fault in self.faults)
         return is_requested or self.algorithm.total_samples is not None
 
-    def settings(self, name: str, number: int) -> Settings:
+    def settings(self, name: str, number: int) -> ExtendedSettings:
         """The settings of the node with this number."""
         compressed = self.formats.compressed[number % len(self.formats.compressed)]
-        return Settings(name, self.poll_interval, self.lease_every, self.lease_timeout, compressed)
+        return ExtendedSettings(
+            name, self.poll_interval, self.lease_every, self.lease_timeout, compressed
+        )
 
 
 ALGORITHMS = (

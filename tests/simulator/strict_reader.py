@@ -15,7 +15,7 @@ from gradientmail.features.metrics.keys import is_evaluations_key
 from gradientmail.features.sharding.cursors import read_cursor
 from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedRound, ExtendedSnapshot
 from gradientmail.utils.clock import at_once
 
 
@@ -29,9 +29,9 @@ def read_back(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> None:
 def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> bytes:
     """Decode an object with the nodes' reader for its key, and encode the result."""
     if layout.parse_round_key(key) is not None:
-        return SEAL if data == SEAL else expect_key(RoundRecord.from_bytes(data), key).to_bytes()
+        return SEAL if data == SEAL else expect_key(ExtendedRound.from_bytes(data), key).to_bytes()
     if layout.parse_snapshot_key(key) is not None:
-        return expect_key(SnapshotRecord.from_bytes(data), key).to_bytes()
+        return expect_key(ExtendedSnapshot.from_bytes(data), key).to_bytes()
     if layout.parse_claim_key(key) is not None:
         return Claim.from_bytes(data).to_bytes()
     if layout.parse_beat_key(key) is not None:
@@ -44,5 +44,5 @@ def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> 
         evaluations = at_once(EvaluationLog(store, run_id).read(key))
         return canonical({"run": run_id, "evaluations": evaluations})
     if key == layout.MANIFEST:
-        return Manifest.from_bytes(data).to_bytes()
+        return ExtendedManifest.from_bytes(data).to_bytes()
     raise ProtocolError("tests.simulator.strict_reader knows no reader for this key")

@@ -19,8 +19,8 @@ from gradientmail.core.exchange.records import Ref
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.records import SnapshotRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import ExtendedSnapshot
+from gradientmail.node.run import ExtendedRun
 from gradientmail.utils.clock import Inline
 
 
@@ -112,7 +112,7 @@ class StrikingWork(Inline):
         raise MemoryError(f"{INJECTED}: {how}")
 
 
-def vandalism(run: Run, number: int, random: Random) -> dict[str, bytes]:
+def vandalism(run: ExtendedRun, number: int, random: Random) -> dict[str, bytes]:
     """Make objects that every node must ignore or reject, and return them by key.
 
     They are foreign files, and invalid snapshots for round ``number`` and the round after it.
@@ -141,8 +141,8 @@ def _payload(payload_layout: PayloadLayout, value: float) -> bytes:
 
 
 def _snapshot(
-    run: Run, number: int, learner: str, value: float = 0.5, /, **changes: object
-) -> tuple[SnapshotRecord, bytes]:
+    run: ExtendedRun, number: int, learner: str, value: float = 0.5, /, **changes: object
+) -> tuple[ExtendedSnapshot, bytes]:
     fragment = run.fragments[run.schedule.fragment(number)]
     data = _payload(fragment.delta, value)
     sha256 = hashlib.sha256(data).hexdigest()
@@ -160,50 +160,50 @@ def _snapshot(
         "final": False,
         "payload": Ref(key, sha256, len(data)),
     }
-    return SnapshotRecord(**(fields | changes)), data  # type: ignore[arg-type]
+    return ExtendedSnapshot(**(fields | changes)), data  # type: ignore[arg-type]
 
 
-def _with_fields(**changes: object) -> Callable[[Run, int, str], dict[str, bytes]]:
-    def build(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _with_fields(**changes: object) -> Callable[[ExtendedRun, int, str], dict[str, bytes]]:
+    def build(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
         record, data = _snapshot(run, number, learner, **changes)
         return {record.payload.key: data, record.key: record.to_bytes()}
 
     return build
 
 
-def _old_base(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _old_base(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     version = run.schedule.version(number) - 1
     return _with_fields(base_version=version - 1 if version else 1)(run, number, learner)
 
 
-def _without_payload(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _without_payload(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     record, _ = _snapshot(run, number, learner)
     return {record.key: record.to_bytes()}
 
 
-def _with_other_bytes(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _with_other_bytes(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     record, data = _snapshot(run, number, learner)
     changed = data[:-4] + array("f", [1.0]).tobytes()
     return {record.payload.key: changed, record.key: record.to_bytes()}
 
 
-def _not_finite(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _not_finite(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     record, data = _snapshot(run, number, learner, math.nan)
     return {record.payload.key: data, record.key: record.to_bytes()}
 
 
-def _nested_too_deeply(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _nested_too_deeply(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     del run
     return {layout.snapshot_key(number, learner): b"[" * 10_000}
 
 
-def _of_another_learner(run: Run, number: int, learner: str) -> dict[str, bytes]:
+def _of_another_learner(run: ExtendedRun, number: int, learner: str) -> dict[str, bytes]:
     record, data = _snapshot(run, number, f"{learner}-2")
     body = json.dumps(json.loads(record.to_bytes()) | {"learner": f"{learner}-2"}).encode()
     return {record.payload.key: data, layout.snapshot_key(number, learner): body}
 
 
-_SNAPSHOTS: dict[str, Callable[[Run, int, str], dict[str, bytes]]] = {
+_SNAPSHOTS: dict[str, Callable[[ExtendedRun, int, str], dict[str, bytes]]] = {
     "base": _old_base,
     "steps": _with_fields(steps=0),
     "tokens": _with_fields(tokens=0),

@@ -34,8 +34,8 @@ from gradientmail.core.running_node import Executors
 from gradientmail.features.admission import admission
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
-from gradientmail.node.records import Manifest
-from gradientmail.node.settings import Settings
+from gradientmail.node.records import ExtendedManifest
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.utils.loop_thread import LoopThread
 
@@ -296,7 +296,7 @@ class Simulation(logging.Handler):
 
     def _merge(self, link):
         timeout = self.plan.lease_seconds
-        settings = Settings(
+        settings = ExtendedSettings(
             MERGER, lease_every=min(timeout / 2, BEAT_SECONDS), lease_timeout=timeout
         )
         executors = Executors(offload=inline, hashing=inline, has_disk=False)
@@ -386,7 +386,10 @@ class Simulation(logging.Handler):
             return
         run_id = json.loads(bytes(await self.store.get(key))).get("run")
         manifest = await self.store.get(layout.MANIFEST)
-        if manifest is None or run_id not in (None, Manifest.from_bytes(bytes(manifest)).run_id):
+        if manifest is None or run_id not in (
+            None,
+            ExtendedManifest.from_bytes(bytes(manifest)).run_id,
+        ):
             self.problems.append(f"{name} has committed {key} without its run's manifest")
 
     def _check_exits(self):

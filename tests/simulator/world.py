@@ -36,7 +36,7 @@ from gradientmail.node.counting import Counting
 from gradientmail.node.joiner import Joiner, Request
 from gradientmail.node.learner import Learner
 from gradientmail.node.running_node import RunningNode
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import SharedState
 from gradientmail.session.main_worker import LEAVE_SECONDS
 from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
@@ -91,7 +91,7 @@ class SimulatedNode:
     """One simulated node. Call ``join`` first, then ``train``, then ``close`` or ``kill``."""
 
     mailbox: Mailbox
-    settings: Settings
+    settings: ExtendedSettings
     algorithm: DiLoCo | None
     training: Training
     seed: int = 0

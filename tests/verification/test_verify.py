@@ -18,7 +18,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.core.algorithm import merge
 from gradientmail.core.exchange.compression import compress, decompress
-from gradientmail.node.records import Manifest
+from gradientmail.node.records import ExtendedManifest
 from gradientmail.node.run import read_run
 from gradientmail.verification import INVARIANTS, Report, verify
 from gradientmail.verification.reading import memory
@@ -312,7 +312,7 @@ def drop_an_update(objects: Objects) -> None:
 def forget_an_update(objects: Objects) -> None:
     """Theta stays what it was, and an update of zeros says so; the master has moved on."""
     last = last_round(objects)
-    run = read_run(Manifest.from_bytes(objects["manifest.json"]))
+    run = read_run(ExtendedManifest.from_bytes(objects["manifest.json"]))
     before = record_of(objects, last - len(run.fragments))["theta"]
     fragment = run.fragments[record_of(objects, last)["fragment"]]
     update = fragment.update

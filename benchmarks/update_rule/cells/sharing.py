@@ -10,7 +10,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from update_rule.cells.scripts import SETUPS, Script, Trainer
 
@@ -49,7 +49,9 @@ def train_together(
             scales_rate=bool(adjusted),
             optimizer=kind_of(adjusted),
         )
-        settings = Settings(f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=is_slow)
+        settings = ExtendedSettings(
+            f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=is_slow
+        )
         node = SimulatedNode(store.view(link), settings, algorithm, training, seed=index)
         for optimizer in adjusted:
             scale_rates(

@@ -32,7 +32,7 @@ from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
 from gradientmail.node.records import Exchange
 from gradientmail.node.run import matching_run, read_run
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.lateness import is_unfinished
 from gradientmail.session.session import Session
 
@@ -309,7 +309,7 @@ def _node_options(arguments: argparse.Namespace) -> dict[str, Any]:
     options |= {name: value for name, value in arguments.set if name in NODE_OPTIONS}
     if options.get("backend") not in (None, *BACKENDS):
         raise ValueError(f"backend must be one of {', '.join(BACKENDS)}")
-    Settings.from_arguments(SESSION_DEFAULTS | options | {"backend": None})
+    ExtendedSettings.from_arguments(SESSION_DEFAULTS | options | {"backend": None})
     return options
 
 

@@ -26,7 +26,7 @@ from gradientmail.events import CheckpointOutdated, StateRestored
 from gradientmail.features.job.counts import SavedCounts
 from gradientmail.features.job.trail import Footprint
 from gradientmail.node.learner import Learner
-from gradientmail.node.run import Run
+from gradientmail.node.run import ExtendedRun
 from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate, whole_of
@@ -61,7 +61,7 @@ class Checkpoint:
     Used on the training thread, between steps.
     """
 
-    run: Run
+    run: ExtendedRun
     learner: Learner
     anchors: list[Version]
     parameters: Parameters
@@ -321,7 +321,9 @@ class Checkpoint:
         return found
 
 
-def differs(parameters: Parameters, backend: Backend, run: Run, versions: list[Version]) -> bool:
+def differs(
+    parameters: Parameters, backend: Backend, run: ExtendedRun, versions: list[Version]
+) -> bool:
     """Whether the model's trained parameters are others than those of ``versions``."""
 
     def is_other(fragment: Fragment, version: Version) -> bool:

@@ -16,7 +16,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.attempt_guard import has_failed
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.run import read_run
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.pool import Pool
 
@@ -33,7 +33,7 @@ class DedicatedAggregator:
     def __init__(
         self,
         store: Mailbox,
-        settings: Settings,
+        settings: ExtendedSettings,
         backend: Backend,
         executors: Executors,
         emit: Callback,
@@ -127,7 +127,7 @@ async def merge(
 ) -> None:
     """Merge the rounds of the run in ``store`` until cancelled."""
     name = node_ids.merger_id()
-    settings = Settings(
+    settings = ExtendedSettings(
         name,
         lease_every=BEAT_SECONDS,
         scratch="auto",

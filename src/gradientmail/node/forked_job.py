@@ -13,20 +13,20 @@ from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.features.admission.keys import FORK_DRAFT
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.node.counting import Counting
-from gradientmail.node.records import Manifest
+from gradientmail.node.records import ExtendedManifest
 from gradientmail.node.run import read_run
 from gradientmail.utils.clock import Clock
 
 
-async def read_draft(exchange: Exchange) -> Manifest | None:
+async def read_draft(exchange: Exchange) -> ExtendedManifest | None:
     """Return the draft; None if the mailbox has none."""
     data = await get_at_most(exchange.mailbox, FORK_DRAFT, MANIFEST_LIMIT)
-    return None if data is None else Manifest.from_bytes(bytes(data))
+    return None if data is None else ExtendedManifest.from_bytes(bytes(data))
 
 
 async def completed_draft(
     exchange: Exchange, wanted: DiLoCo | None, counting: Counting, clock: Clock
-) -> Manifest | None:
+) -> ExtendedManifest | None:
     """Return the manifest for this node's job; None unless the mailbox has a draft.
 
     Its time of creation tells it from that of a failed attempt at the same draft.
@@ -35,7 +35,7 @@ async def completed_draft(
     if draft is None:
         return None
     if manifest := await find_manifest(exchange):
-        return Manifest.of(manifest)
+        return ExtendedManifest.of(manifest)
     options = read_run(draft).algorithm
     wanted = wanted or DiLoCo.auto()
     total = options.total_samples or wanted.total_samples or counting.total

@@ -70,10 +70,10 @@ from gradientmail.node.failed_attempt import (
 from gradientmail.node.forked_job import completed_draft
 from gradientmail.node.learner import Learner
 from gradientmail.node.plugins import aggregator_plugins, training_plugins
-from gradientmail.node.records import Exchange, Manifest
-from gradientmail.node.run import Run, matching_run
+from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.run import ExtendedRun, matching_run
 from gradientmail.node.running_node import RunningNode
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
@@ -88,7 +88,7 @@ class JobCheck(Protocol):
         ...
 
     async def admit(
-        self, exchange: core_exchange.Exchange, run: Run, poller: RunPoller, *, is_new: bool
+        self, exchange: core_exchange.Exchange, run: ExtendedRun, poller: RunPoller, *, is_new: bool
     ) -> None:
         """Raise unless that job may join. Runs on the background thread."""
         ...
@@ -129,7 +129,7 @@ class Joiner(core.Joiner):
     def __init__(
         self,
         store: Mailbox,
-        settings: Settings,
+        settings: ExtendedSettings,
         backend: Backend,
         shared_state: SharedState,
         executors: Executors,
@@ -149,7 +149,7 @@ class Joiner(core.Joiner):
         self._guard = AttemptGuard(self._paced)
         self.gate = Gate(self._guard)
         super().__init__(store, settings, backend, shared_state, executors, emit)
-        self._settings: Settings = settings
+        self._settings: ExtendedSettings = settings
         self._shared_state: SharedState = shared_state
         self._request = Request()
         self._wanted: DiLoCo | None = None
@@ -171,7 +171,7 @@ class Joiner(core.Joiner):
         finally:
             self._request = Request()  # it refers to the script's objects
 
-    async def join_without_model(self, run: Run) -> Syncer:
+    async def join_without_model(self, run: ExtendedRun) -> Syncer:
         """Join an existing run as a dedicated aggregator, and return its syncer."""
         await self._open_scratch(run.fragments, run.algorithm)
         self._guard.run_id = run.manifest.run_id
@@ -221,9 +221,9 @@ class Joiner(core.Joiner):
         manifest: core_records.Manifest | None,
         parameters: Parameters,
         wanted: PublishedOptions,
-    ) -> Run:
+    ) -> ExtendedRun:
         if manifest is not None and self._request.gate is not None:
-            manifest = await self._unless_failed(Manifest.of(manifest))
+            manifest = await self._unless_failed(ExtendedManifest.of(manifest))
         self._is_new |= manifest is None
         if manifest is None and (
             forked := await self._on_loop(
@@ -234,7 +234,7 @@ class Joiner(core.Joiner):
             await self._on_loop(self.connection.hold_lease())  # or the run would look failed
             manifest = await self._on_loop(self._exchange.create_manifest(forked))
         self._existing = manifest
-        run = Run.of(await super()._find_run(manifest, parameters, wanted))
+        run = ExtendedRun.of(await super()._find_run(manifest, parameters, wanted))
         if manifest is not None:
             await self._open_scratch(run.fragments, run.algorithm)
         if self.has_created:
@@ -242,7 +242,7 @@ class Joiner(core.Joiner):
                 self._emit(warning)
         return run
 
-    async def _unless_failed(self, manifest: Manifest) -> Manifest | None:
+    async def _unless_failed(self, manifest: ExtendedManifest) -> ExtendedManifest | None:
         """Remove the run if it is only a failed attempt. Return the manifest that is stored now."""
         if not await self._on_loop(may_be_failed_attempt(self._exchange, manifest)):
             return manifest
@@ -250,19 +250,19 @@ class Joiner(core.Joiner):
         self._request.close_other_sessions()
         removing = remove_if_failed(self._exchange, manifest, self._settings.learner, self._clock)
         await self._on_loop(removing)
-        return Manifest.of_optional(await self._on_loop(self._exchange.manifest()))
+        return ExtendedManifest.of_optional(await self._on_loop(self._exchange.manifest()))
 
     @override
     def _matching(
         self, manifest: core_records.Manifest, parameters: Parameters, wanted: PublishedOptions
-    ) -> Run:
+    ) -> ExtendedRun:
         if self._request.gate is not None:
             self._target = manifest
             self._guard.run_id = manifest.run_id
         with advising_to_start_over(shown_address(self._store)):
             return in_the_runs_names(
                 parameters,
-                Manifest.of(manifest),
+                ExtendedManifest.of(manifest),
                 self._request.binding.buffers,
                 lambda: matching_run(
                     manifest, parameters.schema, self._wanted, parameters.averaged
@@ -395,7 +395,7 @@ class Joiner(core.Joiner):
         draft = cast("JobDraft", draft)
         counting = self._request.counting
         manifest = replace(
-            Manifest.of(self._manifest(draft, init)),
+            ExtendedManifest.of(self._manifest(draft, init)),
             algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
             averaged=tuple(sorted(draft.averaged)),
             untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
@@ -420,7 +420,7 @@ class Joiner(core.Joiner):
             is_billed = not (self._description.is_local or self._description.is_private())
             self._settings = replace(self._settings, is_billed=is_billed)
         if self._request.gate is not None:
-            self._request.gate.describe(Run.of(run).algorithm)
+            self._request.gate.describe(ExtendedRun.of(run).algorithm)
         context = await super()._read_run(run, parameters)
         self._shared_state.job.begin(ending_of(context.poller).ledger)
         return context
@@ -428,7 +428,7 @@ class Joiner(core.Joiner):
     @override
     def _observer(self, run: core_run.Run) -> Observe:
         return observer(
-            Run.of(run),
+            ExtendedRun.of(run),
             self._settings,
             self._clock,
             self._emit,
@@ -442,7 +442,7 @@ class Joiner(core.Joiner):
         least_poll = partial(
             self._paced.least_poll,
             fragments=len(run.fragments),
-            is_adaptive=Run.of(run).timing.weighs_costs,
+            is_adaptive=ExtendedRun.of(run).timing.weighs_costs,
         )
         listeners = Listeners(self._emit, observe, self.connection.renewer.look_for_own, least_poll)
         return RunPoller(
@@ -462,7 +462,7 @@ class Joiner(core.Joiner):
         self._guard.has_commit = lambda: poller.next_round > 0
         if (gate := self._request.gate) is not None:
             await self._on_loop(
-                gate.admit(self._exchange, Run.of(run), poller, is_new=self._is_new)
+                gate.admit(self._exchange, ExtendedRun.of(run), poller, is_new=self._is_new)
             )
         if parameters is not None:
             await self._own_weights(parameters).spare_downloads(run, poller.commit_log)
@@ -486,7 +486,7 @@ class Joiner(core.Joiner):
 
     @override
     async def _start(self, context: Context, parameters: Parameters) -> RunningNode:
-        run = Run.of(context.run)
+        run = ExtendedRun.of(context.run)
         shared_state = self._shared_state
         parameters = taking_slices(parameters, self._backend, run.specs)
         if not self.has_created:
@@ -523,7 +523,7 @@ class Joiner(core.Joiner):
 
     def _tell_of_weights(self, parameters: Parameters, context: Context) -> None:
         """Log that the run's weights replace the model's, with a warning if the run was idle."""
-        run = Run.of(context.run)
+        run = ExtendedRun.of(context.run)
         anchors = self._shared_state.anchors
         model_differs = cache(partial(differs, parameters, self._backend, run, anchors))
         held = rounds_held(anchors)

@@ -24,7 +24,7 @@ from gradientmail.features.model_state.restarted_adapters import RestartedAdapte
 from gradientmail.features.recipes.node_rates import RateListener
 from gradientmail.features.timing.loop_load import LoadListener
 from gradientmail.features.timing.timer import PeriodTimer
-from gradientmail.node.run import Run
+from gradientmail.node.run import ExtendedRun
 from gradientmail.node.shared_state import SharedState
 
 MOST_DISCARDS = 3
@@ -43,7 +43,7 @@ class Learner(core.Learner):
     def __init__(
         self,
         parameters: Parameters,
-        run: Run,
+        run: ExtendedRun,
         shared_state: SharedState,
         *,
         name: str,

@@ -21,14 +21,16 @@ from gradientmail.features.model_state.versions import StateChoice
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport
 from gradientmail.features.timing.prefetch import PrefetchingCommits
-from gradientmail.node.run import Run
-from gradientmail.node.settings import Settings
+from gradientmail.node.run import ExtendedRun
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import SharedState
 
 
-def aggregator_plugins(context: Context, settings: Settings, shared_state: SharedState) -> Plugins:
+def aggregator_plugins(
+    context: Context, settings: ExtendedSettings, shared_state: SharedState
+) -> Plugins:
     """Return what any node needs to close the rounds of its run."""
-    run = Run.of(context.run)
+    run = ExtendedRun.of(context.run)
     commits = PrefetchingCommits
     if isinstance(run.storage, ThinStorage):
         commits = partial(ThinCommits, storage=run.storage, shared_state=shared_state)
@@ -54,13 +56,13 @@ def aggregator_plugins(context: Context, settings: Settings, shared_state: Share
 
 def training_plugins(
     context: Context,
-    settings: Settings,
+    settings: ExtendedSettings,
     shared_state: SharedState,
     evaluations: EvaluationWriter,
     began_at: float,
 ) -> Plugins:
     """Return all plugins of a node that trains. It began to join at ``began_at``."""
-    run = Run.of(context.run)
+    run = ExtendedRun.of(context.run)
     plugins = aggregator_plugins(context, settings, shared_state)
     attachments = (
         *plugins.attachments,

@@ -18,12 +18,12 @@ from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 
 
 @dataclass(frozen=True)
-class Manifest(StateManifest, JobManifest, ModelManifest):
+class ExtendedManifest(StateManifest, JobManifest, ModelManifest):
     """The record that defines a run: its tensors, fragments, options and initial weights."""
 
 
 @dataclass(frozen=True)
-class SnapshotRecord(
+class ExtendedSnapshot(
     JobSnapshot,
     MetricsSnapshot,
     RecipeSnapshot,
@@ -36,12 +36,12 @@ class SnapshotRecord(
 
 
 @dataclass(frozen=True)
-class Participant(JobParticipant, RecipeParticipant, MetricsParticipant):
+class ExtendedParticipant(JobParticipant, RecipeParticipant, MetricsParticipant):
     """One node's contribution to a commit, as the round's record lists it."""
 
 
 @dataclass(frozen=True)
-class RoundRecord(
+class ExtendedRound(
     BestRound,
     ClippedRound,
     FormatRound,
@@ -54,30 +54,32 @@ class RoundRecord(
 ):
     """The record that commits a round: it lists the merged snapshots and the resulting payloads."""
 
-    participants: Annotated[tuple[Participant, ...], sequence(annotated(Participant))]
+    participants: Annotated[
+        tuple[ExtendedParticipant, ...], sequence(annotated(ExtendedParticipant))
+    ]
 
     @override
-    def part_of(self, learner: str) -> Participant | None:
+    def part_of(self, learner: str) -> ExtendedParticipant | None:
         part = super().part_of(learner)
-        return Participant.of_optional(part)
+        return ExtendedParticipant.of_optional(part)
 
 
 class Exchange(SealingExchange):
     """Reads and writes one run's JSON objects, with the fields of every feature."""
 
-    types = RecordTypes(Manifest, SnapshotRecord, Participant, RoundRecord)
+    types = RecordTypes(ExtendedManifest, ExtendedSnapshot, ExtendedParticipant, ExtendedRound)
 
     @override
-    async def manifest(self) -> Manifest | None:
+    async def manifest(self) -> ExtendedManifest | None:
         manifest = await super().manifest()
-        return Manifest.of_optional(manifest)
+        return ExtendedManifest.of_optional(manifest)
 
     @override
-    async def round(self, number: int) -> RoundRecord | None:
+    async def round(self, number: int) -> ExtendedRound | None:
         record = await super().round(number)
-        return RoundRecord.of_optional(record)
+        return ExtendedRound.of_optional(record)
 
     @override
-    async def readable_round(self, number: int) -> RoundRecord | None:
+    async def readable_round(self, number: int) -> ExtendedRound | None:
         record = await super().readable_round(number)
-        return RoundRecord.of_optional(record)
+        return ExtendedRound.of_optional(record)

@@ -20,7 +20,7 @@ from gradientmail.events import Callback, WeightsRescued
 from gradientmail.events.reporting import in_words
 from gradientmail.features.job.outcome import Holdings, Outcome
 from gradientmail.node.checkpoint import Checkpoint
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.safetensors_file import TensorEntry, writing
 from gradientmail.utils.schema import STATE_DTYPES
 from gradientmail.utils.slices import byte_offset, whole_of
@@ -61,7 +61,7 @@ class Rescue:
     ranks, only during a collective call.
     """
 
-    def __init__(self, checkpoint: Checkpoint, settings: Settings, emit: Callback) -> None:
+    def __init__(self, checkpoint: Checkpoint, settings: ExtendedSettings, emit: Callback) -> None:
         """``checkpoint`` gives access to the run and to the model's parameters."""
         self._run = checkpoint.run
         self._parameters = checkpoint.parameters
@@ -155,7 +155,7 @@ def _reserved(folder: Path, name: str) -> Path:
     return path
 
 
-def folders_for(settings: Settings) -> Iterator[Path]:
+def folders_for(settings: ExtendedSettings) -> Iterator[Path]:
     """Yield the folders to try: ``rescue_dir``, and then others that may be on another disk."""
     yield Path(settings.rescue_dir or ".")
     if isinstance(settings.scratch, Path):

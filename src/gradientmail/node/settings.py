@@ -11,8 +11,7 @@ from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange.node_ids import default_learner_id, learner_id_of
-from gradientmail.core.syncer import settings as core
-from gradientmail.core.syncer.settings import POLL, QUICK_POLL
+from gradientmail.core.syncer.settings import POLL, QUICK_POLL, Settings
 from gradientmail.features.scratch.budget import Where
 from gradientmail.utils.checks import count_of, expanded, seconds_of, share_of
 
@@ -20,7 +19,7 @@ type ArgumentCheck = Callable[[str, Any], object]
 
 
 class Argument(NamedTuple):
-    """Says which argument of ``Session`` a field of ``Settings`` comes from, and checks it."""
+    """Says which argument of ``Session`` a setting comes from, and checks it."""
 
     check: ArgumentCheck
     name: str = ""
@@ -89,7 +88,7 @@ def _rescue_dir(name: str, value: object) -> Path | None:
 
 
 @dataclass(frozen=True)
-class Settings(core.Settings):
+class ExtendedSettings(Settings):
     """The validated options that apply to one node: the core's, and those of the features."""
 
     learner: Annotated[str, Argument(_learner_id, "learner_id")]

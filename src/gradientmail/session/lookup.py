@@ -10,7 +10,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
 from gradientmail.node.records import Exchange
-from gradientmail.node.run import Run
+from gradientmail.node.run import ExtendedRun
 
 
 def read_run[T](
@@ -24,7 +24,7 @@ def read_run[T](
         store.stop()
 
 
-async def commit_log(exchange: Exchange, run: Run) -> CommitLog:
+async def commit_log(exchange: Exchange, run: ExtendedRun) -> CommitLog:
     """Return the run's newest commits."""
     commits = CommitLog(exchange, len(run.fragments))
     await commits.find_end()
@@ -44,7 +44,7 @@ def ledger_in(mailbox: Mailbox | str | Path) -> JobLedger | None:
         manifest = await exchange.manifest()
         if manifest is None:
             return None
-        run = Run(manifest)
+        run = ExtendedRun(manifest)
         commit_log = CommitLog(exchange, len(run.fragments))
         await commit_log.find_end()
         return run.ledger(commit_log.history.values())

@@ -54,7 +54,7 @@ from gradientmail.node.joiner import Joiner, Request
 from gradientmail.node.learner import Learner
 from gradientmail.node.rescue import Rescue
 from gradientmail.node.seeds import claim_seed, seed_of_creator
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import SharedState
 from gradientmail.node.states import CLOSED
 from gradientmail.session.constants import share_constants
@@ -223,7 +223,9 @@ class MainWorker(Worker):
 
         return ReplicaCheck(self.syncer.exchange.run_id, self.shared_state.fail).observe
 
-    def _start(self, arguments: SessionArguments, settings: Settings, store: Mailbox) -> Joiner:
+    def _start(
+        self, arguments: SessionArguments, settings: ExtendedSettings, store: Mailbox
+    ) -> Joiner:
         """Bind the model, and start the background thread."""
         leader = self._leader
         emit = self._emit

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from gradientmail.features.scratch.machine import cores, spare_cores
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.slurm import array_task_id
 from gradientmail.session.worker import SessionArguments
 from gradientmail.utils import open_sessions
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
 
 
-def settings_for(options: Mapping[str, object], leader: "Leader | None") -> Settings:
+def settings_for(options: Mapping[str, object], leader: "Leader | None") -> ExtendedSettings:
     """Check the node's options, and add what depends on its ranks and its machine."""
     processes = [open_sessions.process_tag()]
     local_ranks = 1
@@ -26,7 +26,7 @@ def settings_for(options: Mapping[str, object], leader: "Leader | None") -> Sett
         local_ranks = members.on_this_machine
         if options["learner_id"] is None:
             options = {**options, "learner_id": members.learner_id}
-    settings = Settings.from_arguments(options)
+    settings = ExtendedSettings.from_arguments(options)
     threads = settings.threads or spare_cores(cores(), local_ranks)
     return replace(settings, processes=tuple(processes), threads=threads, local_ranks=local_ranks)
 

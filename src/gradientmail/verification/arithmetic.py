@@ -40,8 +40,8 @@ from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.recipes.run import facts_of
-from gradientmail.node.records import Participant, RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import ExtendedParticipant, ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
@@ -66,7 +66,7 @@ class Merged(NamedTuple):
 class Arithmetic:
     """Recomputes the merge and the outer step of a run's commits, to check the stored results."""
 
-    def __init__(self, run: Run, device: Device) -> None:
+    def __init__(self, run: ExtendedRun, device: Device) -> None:
         """``device`` need not be the one that the commits were made with."""
         self._run = run
         self._device = device
@@ -78,7 +78,9 @@ class Arithmetic:
 
     # Recomputing the whole step, if the pseudo-gradients still exist
 
-    def measure(self, record: RoundRecord, part: Participant, delta: Payload) -> str | None:
+    def measure(
+        self, record: ExtendedRound, part: ExtendedParticipant, delta: Payload
+    ) -> str | None:
         """Measure one contribution for ``merged``. Describe what is wrong with it."""
         run = self._run
         fragment = run.fragments[run.schedule.fragment(record.round)]
@@ -95,7 +97,7 @@ class Arithmetic:
 
     def merged(
         self,
-        record: RoundRecord,
+        record: ExtendedRound,
         deltas: Sequence[Payload],
         old: CommittedState | None,
         *,
@@ -119,7 +121,7 @@ class Arithmetic:
         return Merged(tensors, merge.cosine(products), final)
 
     def step_faults(
-        self, record: RoundRecord, old: CommittedState, new: CommittedState, merged: Merged
+        self, record: ExtendedRound, old: CommittedState, new: CommittedState, merged: Merged
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
@@ -147,14 +149,16 @@ class Arithmetic:
             if mismatch:
                 yield f"{spec.name}: {mismatch} from the outer step on the listed deltas"
 
-    def _steps(self, fragment: Fragment, record: RoundRecord) -> list[tuple[OuterStep, TensorSpec]]:
+    def _steps(
+        self, fragment: Fragment, record: ExtendedRound
+    ) -> list[tuple[OuterStep, TensorSpec]]:
         trained = self._run.outer_step(facts_of(record), record.momentum)
         return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
     # Old and new state, compared without the pseudo-gradients
 
     def trace_faults(
-        self, record: RoundRecord, old: CommittedState, new: CommittedState
+        self, record: ExtendedRound, old: CommittedState, new: CommittedState
     ) -> Iterator[str]:
         """Describe how ``new`` contradicts ``old``, without knowing the pseudo-gradients.
 
@@ -253,7 +257,7 @@ class Arithmetic:
 
     # Payloads that must match byte for byte
 
-    def updated(self, record: RoundRecord, old: Payload, update: Payload) -> Payload:
+    def updated(self, record: ExtendedRound, old: Payload, update: Payload) -> Payload:
         """The parameters that the record's ``update`` makes of ``old``."""
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         buffer = self._updated(fragment, old, update).buffer

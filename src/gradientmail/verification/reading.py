@@ -11,7 +11,7 @@ from gradientmail.core.exchange.records import MANIFEST_LIMIT, expect_key
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.node.records import Exchange, RoundRecord, SnapshotRecord
+from gradientmail.node.records import Exchange, ExtendedRound, ExtendedSnapshot
 from gradientmail.utils.clock import inline
 
 AT_ONCE = 64
@@ -106,7 +106,7 @@ async def all_keys(mailbox: Mailbox) -> Sequence[str]:
     return sorted(found)
 
 
-async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
+async def read_round(exchange: Exchange, number: int) -> ExtendedRound | None:
     """Read a round's record; None if it is missing. Raises ``ProtocolError`` if it is damaged.
 
     A record also counts as damaged if the store fails on it alone.
@@ -121,7 +121,7 @@ async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:
         raise ProtocolError(str(error)) from None
 
 
-async def sound_round(exchange: Exchange, number: int) -> RoundRecord | None:
+async def sound_round(exchange: Exchange, number: int) -> ExtendedRound | None:
     """Read a round's record; None if it is missing, damaged, or the store fails on it alone."""
     try:
         return await read_round(exchange, number)
@@ -141,13 +141,13 @@ async def with_unlisted(
     return sorted(found)
 
 
-async def read_snapshot(exchange: Exchange, number: int, learner: str) -> SnapshotRecord | None:
+async def read_snapshot(exchange: Exchange, number: int, learner: str) -> ExtendedSnapshot | None:
     """A snapshot record; None if it is missing or invalid."""
     raw = await exchange.snapshot(number, learner)
     if raw is None:
         return None
     try:
-        record = SnapshotRecord.from_bytes(raw)
+        record = ExtendedSnapshot.from_bytes(raw)
         return expect_key(record, layout.snapshot_key(number, learner))
     except ProtocolError:
         return None

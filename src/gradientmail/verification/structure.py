@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.syncer.retention import round_of
-from gradientmail.node.records import RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8
@@ -23,7 +23,7 @@ def most_leftover_rounds(fragments: int) -> int:
     return 4 * fragments + 8
 
 
-def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Violation]:
+def record_violations(run: ExtendedRun, number: int, record: ExtendedRound) -> Iterator[Violation]:
     """The violations that a round's record shows by itself."""
     key = layout.round_key(number)
     schedule = run.schedule
@@ -47,7 +47,7 @@ def record_violations(run: Run, number: int, record: RoundRecord) -> Iterator[Vi
     yield from (Violation("participants", key, text) for text in _participant_faults(run, record))
 
 
-def _participant_faults(run: Run, record: RoundRecord) -> Iterator[str]:
+def _participant_faults(run: ExtendedRun, record: ExtendedRound) -> Iterator[str]:
     if not record.participants:
         yield "nobody contributed"
     for participant in record.participants:

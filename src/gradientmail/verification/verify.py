@@ -24,8 +24,8 @@ from gradientmail.features.model_state.stored_constants import read_constants
 from gradientmail.features.model_state.stored_state import read_state
 from gradientmail.features.model_state.versions import kept_states
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run, read_run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.node.run_keys import is_run_key
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
@@ -137,7 +137,7 @@ class Verification:
         newest_rounds = wanted[split:]
         records_read = itertools.count(1)
 
-        async def read(rounds: Sequence[int]) -> AsyncGenerator[tuple[int, RoundRecord | None]]:
+        async def read(rounds: Sequence[int]) -> AsyncGenerator[tuple[int, ExtendedRound | None]]:
             async with aclosing(read_concurrently(rounds, self._read_record)) as records:
                 async for number, record in records:
                     if on_progress:
@@ -145,7 +145,7 @@ class Verification:
                     yield number, record
 
         # The newest rounds come first: a live run would delete them while older records are read.
-        newest: dict[int, RoundRecord] = {}
+        newest: dict[int, ExtendedRound] = {}
         async for number, record in read(newest_rounds):
             if record is None:
                 self.obstacles.add(layout.round_key(number))
@@ -174,7 +174,9 @@ class Verification:
             violations=tuple(self._violations),
         )
 
-    def _check_record(self, run: Run | None, number: int, record: RoundRecord | None) -> None:
+    def _check_record(
+        self, run: ExtendedRun | None, number: int, record: ExtendedRound | None
+    ) -> None:
         """Check a record, and report rounds missing before it. Call it in the order of rounds."""
         self._gaps.append(range(self._next_number, number))
         self._next_number = number + 1
@@ -188,7 +190,7 @@ class Verification:
     def _reads(self, key: str) -> bool:
         return self._only is None or key in self._only
 
-    async def _read_record(self, number: int) -> RoundRecord | None:
+    async def _read_record(self, number: int) -> ExtendedRound | None:
         key = layout.round_key(number)
         try:
             record = await read_round(self._exchange, number) if self._reads(key) else None
@@ -209,7 +211,7 @@ class Verification:
                         return number
         return -1
 
-    async def _run(self, keys: Sequence[str]) -> Run | None:
+    async def _run(self, keys: Sequence[str]) -> ExtendedRun | None:
         try:
             manifest = await self._exchange.manifest()
             if manifest is not None:
@@ -240,7 +242,7 @@ class Verification:
         return last
 
     async def _check_run(
-        self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
+        self, run: ExtendedRun, keys: Sequence[str], records: Mapping[int, ExtendedRound], last: int
     ) -> Counter[str]:
         """Check the payloads of the newest ``records``. Return the counts for the report."""
         doubtful: list[Violation] = []  # garbage collection meanwhile may explain some of them
@@ -293,7 +295,7 @@ class Verification:
             self._violations += [damaged_states[state] for state in kept if state in damaged_states]
         return commits.counts
 
-    async def _check_states(self, run: Run, last: int) -> dict[StateRecord, Violation]:
+    async def _check_states(self, run: ExtendedRun, last: int) -> dict[StateRecord, Violation]:
         """Return the kept versions of the model's state that cannot be read."""
         damaged: dict[StateRecord, Violation] = {}
         suspects = self._only
@@ -320,7 +322,7 @@ class Verification:
             self._violations.append(Violation("payloads", CONSTANTS, str(error)))
 
     async def _check_end(
-        self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
+        self, run: ExtendedRun, keys: Sequence[str], records: Mapping[int, ExtendedRound], last: int
     ) -> None:
         """Report a run that has ended without some of the job, in a fragment or in its state."""
         fragments = len(run.fragments)
@@ -339,7 +341,7 @@ class Verification:
             self._violations.append(Violation("end", layout.round_key(last + 1), text))
 
     async def _check_snapshots(
-        self, run: Run, commits: CommitChecker, keys: Sequence[str], last: int
+        self, run: ExtendedRun, commits: CommitChecker, keys: Sequence[str], last: int
     ) -> None:
         """Check the payloads of the snapshots in open rounds."""
         for number, learner in filter(None, map(layout.parse_snapshot_key, keys)):

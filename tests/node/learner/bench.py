@@ -16,7 +16,7 @@ from gradientmail.core.learner.shared_state import Arrival, SnapshotBuffer, Vers
 from gradientmail.core.run import arrays_over
 from gradientmail.features.job.ledger import JobLedger
 from gradientmail.node.learner import Learner
-from gradientmail.node.records import Manifest, Participant
+from gradientmail.node.records import ExtendedManifest, ExtendedParticipant
 from gradientmail.node.run import read_run
 from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.buffers import BufferPool
@@ -39,7 +39,7 @@ class Bench:
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
         self.shared_state.begin(anchors)
         self.shared_state.job.begin(JobLedger((), len(anchors), 0, algorithm.total_samples))
-        manifest = Manifest(
+        manifest = ExtendedManifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),
             algorithm=algorithm.to_json(),
@@ -89,7 +89,7 @@ class Bench:
             fragment=p,
             version=version_number,
             participants=tuple(
-                Participant(name, 1, steps, tokens, tokens**2 / steps)
+                ExtendedParticipant(name, 1, steps, tokens, tokens**2 / steps)
                 for name, (steps, tokens) in sorted(took.items())
             ),
             theta=ref,

@@ -11,7 +11,7 @@ import torch
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
-from gradientmail.node.records import RoundRecord, SnapshotRecord
+from gradientmail.node.records import ExtendedRound, ExtendedSnapshot
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -115,7 +115,7 @@ def test_metrics_that_cannot_be_read_are_left_out() -> None:
     for wrong in (3, [["loss", "x"]], [["loss"]], [["a\n", 1]], {"loss": 1}):
         record["participants"][0]["metrics"] = wrong
         record["closed_at"] = "yesterday"
-        read = RoundRecord.from_bytes(json.dumps(record).encode())
+        read = ExtendedRound.from_bytes(json.dumps(record).encode())
         assert read.participants[0].metrics == ()
         assert read.closed_at is None
-    assert SnapshotRecord.__dataclass_fields__["metrics"].default == ()
+    assert ExtendedSnapshot.__dataclass_fields__["metrics"].default == ()

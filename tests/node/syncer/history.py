@@ -12,7 +12,7 @@ from tests.node.syncer.worlds import Archive, World, model_of, train_until, valu
 from tests.simulator.world import SimulatedNode
 
 from gradientmail.core.exchange.records import Estimates, Ref
-from gradientmail.node.records import Manifest, Participant, RoundRecord
+from gradientmail.node.records import ExtendedManifest, ExtendedParticipant, ExtendedRound
 from gradientmail.node.run import read_run
 
 type Arrays = dict[str, np.ndarray[Any, Any]]
@@ -174,7 +174,7 @@ def leftovers(archive: Archive) -> list[str]:
     fragments = len(manifest(archive)["plan"])
     last = archive.rounds() - 1
     kept = []
-    run = read_run(Manifest.from_bytes(archive.ever["manifest.json"][0]))
+    run = read_run(ExtendedManifest.from_bytes(archive.ever["manifest.json"][0]))
     older = {
         records(archive)[p + (version - 1) * fragments]["theta"]["key"]
         for p in range(fragments)
@@ -229,15 +229,15 @@ def record(
     *learners: str,
     rejected: tuple[tuple[str, str], ...] = (),
     cosine: float | None = None,
-) -> RoundRecord:
+) -> ExtendedRound:
     """The commit of a round of a run of one fragment, its payloads nowhere."""
     ref = Ref(f"blobs/rounds/{number:010d}/{'0' * 64}.safetensors", "0" * 64, 1)
-    return RoundRecord(
+    return ExtendedRound(
         round=number,
         step=number + 1,
         fragment=0,
         version=number + 1,
-        participants=tuple(Participant(name, 1, 1, 1, 1.0) for name in learners),
+        participants=tuple(ExtendedParticipant(name, 1, 1, 1, 1.0) for name in learners),
         rejected=rejected,
         cosine=cosine,
         theta=ref,

@@ -11,7 +11,7 @@ from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.verification import verify
 
 STEPS = 60
@@ -35,7 +35,7 @@ def pull(model, _):
 
 def records_of(world):
     stored = sorted(world.archive.ever.items())
-    return [RoundRecord.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
+    return [ExtendedRound.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
 
 
 def distance_from_script(algorithm, change):

@@ -17,7 +17,7 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.events.speedup import Speedup
 from gradientmail.features.timing.loop_load import LoopLoad
-from gradientmail.node.records import Exchange, SnapshotRecord
+from gradientmail.node.records import Exchange, ExtendedSnapshot
 
 BATCH = 8
 
@@ -193,9 +193,9 @@ def test_an_absurd_timesheet_does_not_spoil_its_snapshot():
     world = world_of(40)
     after(world, [lambda: take_part(world.node("a"))])
     stored = json.loads(world.archive.ever["snapshots/0000000000/a.json"][0])
-    assert SnapshotRecord.from_bytes(json.dumps(stored).encode()).timesheet.speed == BATCH
+    assert ExtendedSnapshot.from_bytes(json.dumps(stored).encode()).timesheet.speed == BATCH
     stored["timesheet"]["speed"] = 1e300
-    assert SnapshotRecord.from_bytes(json.dumps(stored).encode()).timesheet is None
+    assert ExtendedSnapshot.from_bytes(json.dumps(stored).encode()).timesheet is None
 
 
 def test_a_killed_process_and_its_successor_count_as_one_node():

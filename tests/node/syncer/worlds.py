@@ -22,7 +22,7 @@ from gradientmail.events import Event
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.clock import at_once
 
 SHAPES = {"a.weight": (3, 4), "b.weight": (5,), "c.bias": (2, 2), "embed.weight": (4, 3)}
@@ -146,7 +146,7 @@ class World:
         number = len(self.nodes)
         node = SimulatedNode(
             mailbox=view if wrap is None else wrap(view),
-            settings=Settings(name, poll, lease_every, lease_timeout, compressed),
+            settings=ExtendedSettings(name, poll, lease_every, lease_timeout, compressed),
             algorithm=self.algorithm,
             training=Training(
                 model=Tiny(number) if model is None else model,

@@ -12,19 +12,23 @@ from gradientmail import DiLoCo
 from gradientmail.core.syncer.polling.run_poller import seen
 from gradientmail.events import TrainingProgress
 from gradientmail.features.diagnostics.curves import samples_per_second
-from gradientmail.node.records import Participant
+from gradientmail.node.records import ExtendedParticipant
 
 
 def test_a_seen_round_has_the_mean_loss_by_samples():
-    a = Participant("a", 1, 1, 1, 1.0, metrics=(("loss", 1.0),))
-    b = Participant("b", 1, 1, 3, 9.0, metrics=(("loss", 5.0),))
+    a = ExtendedParticipant("a", 1, 1, 1, 1.0, metrics=(("loss", 1.0),))
+    b = ExtendedParticipant("b", 1, 1, 3, 9.0, metrics=(("loss", 5.0),))
     assert seen(replace(record(0, "a"), participants=(a, b))).loss == 4.0
     assert seen(record(0, "a")).loss is None
 
 
 def test_a_restarted_learner_has_no_negative_speed():
     records = [
-        replace(record(r, "a"), participants=(Participant("a", step, 1, 8, 64.0),), closed_at=r + 1)
+        replace(
+            record(r, "a"),
+            participants=(ExtendedParticipant("a", step, 1, 8, 64.0),),
+            closed_at=r + 1,
+        )
         for r, step in enumerate([1000, 1010, 10, 20])
     ]
     assert samples_per_second(records) == [None, 80, None, 80]
@@ -34,7 +38,9 @@ def test_the_rounds_after_a_stall_show_no_spike():
     """The learner makes 10 steps a second, also while a dead closer holds up two rounds."""
     closings = [(1, 10), (2, 20), (32, 30), (32.1, 40), (32.2, 322), (33.2, 332)]
     records = [
-        replace(record(r, "a"), participants=(Participant("a", step, 1, 8, 64.0),), closed_at=at)
+        replace(
+            record(r, "a"), participants=(ExtendedParticipant("a", step, 1, 8, 64.0),), closed_at=at
+        )
         for r, (at, step) in enumerate(closings)
     ]
     assert samples_per_second(records)[1:] == pytest.approx([80, 2.7, 5.3, 80, 80], abs=0.1)

@@ -23,8 +23,8 @@ from gradientmail.features.diagnostics.lost_steps import lost_steps
 from gradientmail.features.metrics.fields import mean_loss
 from gradientmail.features.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.records import RoundRecord
-from gradientmail.node.settings import Settings
+from gradientmail.node.records import ExtendedRound
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.verification import verify
 
@@ -53,7 +53,7 @@ class Fleet:
             model = {name: np.zeros(SIZE, np.float32) for name in "abcd"}
             training = Training(model, change, steps[number] if steps else 1.0)
             view = self.store.view(connection)
-            settings = Settings(f"n{number}", poll)
+            settings = ExtendedSettings(f"n{number}", poll)
             self.nodes.append(SimulatedNode(view, settings, options, training, number))
 
     def run(self, seconds, *beside, train=lambda node: node.train(10**9)):
@@ -67,11 +67,11 @@ class Fleet:
 
         run_virtual(main)
         box = self.store.mailbox
-        return [RoundRecord.from_bytes(at_once(box.get(x))) for x in at_once(box.list("rounds/"))]
+        return [ExtendedRound.from_bytes(at_once(box.get(x))) for x in at_once(box.list("rounds/"))]
 
     async def merger(self, connection, after):
         await asyncio.sleep(after)
-        settings = Settings(f"merge--{after}", 0.25, lease_every=10.0)
+        settings = ExtendedSettings(f"merge--{after}", 0.25, lease_every=10.0)
         executors = Executors(VirtualClock(), Random(after), inline, inline, has_disk=False)
         merger = DedicatedAggregator(
             self.store.view(connection), settings, NumpyBackend(), executors, bool

@@ -12,7 +12,7 @@ from gradientmail.events import SnapshotPublished
 from gradientmail.features.diagnostics.curves import period_limit
 from gradientmail.features.timing.period import Capacity, Traffic, choose, limits
 from gradientmail.node.arguments import for_store
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 
 PIPELINED = replace(OPEN, in_flight=3, full_every=1000)
 EIGHT = Traffic(deltas=1, read=1, stored=1, fragments=8, largest=1 / 8, in_flight=3)
@@ -30,7 +30,7 @@ def planned(records):
 
 def with_default_polls(fleet):
     for node in fleet.nodes:
-        settings = Settings(node.settings.learner, quick_poll=QUICK_POLL)
+        settings = ExtendedSettings(node.settings.learner, quick_poll=QUICK_POLL)
         node.settings = for_store(settings, node.mailbox)
     return fleet
 

@@ -4,7 +4,7 @@ from typing import NamedTuple, Self
 
 from gradientmail.backend.fingerprints import ALIAS
 from gradientmail.features.model_state.stored_state import StoredState
-from gradientmail.node.records import Manifest
+from gradientmail.node.records import ExtendedManifest
 from gradientmail.utils.schema import OUTSIDE, Schema
 
 
@@ -16,7 +16,7 @@ class Contents(NamedTuple):
     """As in the manifest."""
 
     @classmethod
-    def of(cls, manifest: Manifest, state: StoredState | None) -> Self:
+    def of(cls, manifest: ExtendedManifest, state: StoredState | None) -> Self:
         """Combine the fragments' tensors with the ``state``, without those outside the model."""
         specs = (*manifest.model_schema, *(state.schema if state else ()))
         held = {spec.name: spec for spec in specs if not spec.name.startswith(OUTSIDE)}

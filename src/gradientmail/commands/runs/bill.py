@@ -26,8 +26,8 @@ from gradientmail.features.diagnostics.curves import period_steps
 from gradientmail.features.timing import period
 from gradientmail.features.timing.costs import GB, Costs, Sizes, costs_of
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
-from gradientmail.node.records import RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.utils.schema import BITS, Schema, TensorSpec
 from gradientmail.utils.slices import whole_schema
 
@@ -115,7 +115,7 @@ class PlannedRun:
         return replace(self, options=options, **own)
 
 
-def workload_of(run: Run, records: Sequence[RoundRecord]) -> PlannedRun:
+def workload_of(run: ExtendedRun, records: Sequence[ExtendedRound]) -> PlannedRun:
     """The workload of an existing run, with the most nodes and the last step time of ``records``.
 
     What the records do not show keeps its default.

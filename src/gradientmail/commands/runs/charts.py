@@ -36,7 +36,7 @@ from gradientmail.features.metrics.evaluations import Evaluation
 from gradientmail.features.metrics.fields import LOSS, mean_loss
 from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.urls import is_on_a_disk
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 
 MOST_METRICS = 8
 """Up to this many regular metrics get a chart, and as many rare ones."""
@@ -255,7 +255,7 @@ def _regular_metrics(history: History) -> list[tuple[str, Series]]:
     return [(name, _rounded([metrics.get(name) for metrics in means])) for name in names]
 
 
-def _rates(stretch: Sequence[RoundRecord]) -> Series:
+def _rates(stretch: Sequence[ExtendedRound]) -> Series:
     """The samples a second in consecutive rounds."""
     times = [record.closed_at for record in stretch]
     durations = [end - start if start and end else 0.0 for start, end in pairwise(times)]
@@ -276,7 +276,7 @@ def _learner(name: str, history: History, stints: Sequence[range]) -> dict[str, 
     }
 
 
-def _presence(name: str, record: RoundRecord) -> str:
+def _presence(name: str, record: ExtendedRound) -> str:
     if part := record.part_of(name):
         return MERGED if part.scale else REJECTED
     return REJECTED if name in dict(record.rejected) else ABSENT
@@ -325,7 +325,7 @@ def _breaks(stints: Sequence[range], history: History) -> list[float]:
 
 
 def _by_period(
-    records: Sequence[RoundRecord], values: Series, weights: Sequence[float] = ()
+    records: Sequence[ExtendedRound], values: Series, weights: Sequence[float] = ()
 ) -> Series:
     """For each round, the weighted mean over its sync interval, since fragments differ."""
     means: Series = []

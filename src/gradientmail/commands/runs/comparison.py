@@ -12,7 +12,7 @@ from gradientmail.events.base import shown_seconds
 from gradientmail.events.units import EPOCHS, in_unit
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.features.metrics.fields import LOSS, mean_loss
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 
 LOSS_MEANS = 20
 """The training loss is noisy, so a run gets at most this many means of it."""
@@ -133,7 +133,7 @@ def _training_losses(history: History) -> dict[int, float]:
     """The mean loss over each equal share of the samples, by the round in the share's middle."""
     records = history.records
 
-    def share_of(record: RoundRecord) -> int:
+    def share_of(record: ExtendedRound) -> int:
         start = records[0].samples_so_far
         span = max(records[-1].samples_so_far - start, 0) + 1
         return (record.samples_so_far - start) * LOSS_MEANS // span

@@ -21,8 +21,8 @@ from gradientmail.features.metrics.evaluations import (
 )
 from gradientmail.features.metrics.fields import Best
 from gradientmail.features.metrics.keys import EVALUATIONS_ALL
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import read_concurrently, sound_round
 
 MOST_RECORDS = 5000
@@ -38,10 +38,10 @@ class History:
     """The round records and evaluations that ``report`` has read of one run, in order."""
 
     url: str
-    run: Run
+    run: ExtendedRun
     rounds: int
     """The number of rounds that the run has committed."""
-    records: list[RoundRecord]
+    records: list[ExtendedRound]
     evaluations: list[Evaluation]
     best: Best | None
     job: Job | None
@@ -90,9 +90,9 @@ class History:
         after = self.records[index].round
         return index - (after - number) / (after - before)
 
-    def stretches(self) -> list[list[RoundRecord]]:
+    def stretches(self) -> list[list[ExtendedRound]]:
         """The records, cut wherever the round between two of them was not read."""
-        stretches: list[list[RoundRecord]] = []
+        stretches: list[list[ExtendedRound]] = []
         for record in self.records:
             if not stretches or record.round > stretches[-1][-1].round + 1:
                 stretches.append([])
@@ -100,7 +100,7 @@ class History:
         return stretches
 
 
-async def read_history(exchange: Exchange, run: Run, url: str) -> History:
+async def read_history(exchange: Exchange, run: ExtendedRun, url: str) -> History:
     """Read up to ``MOST_RECORDS`` records and ``MOST_BATCHES`` batches of evaluations."""
     # Evaluations come first, so that none of a live run is newer than the last record.
     batch_keys = await exchange.keys(EVALUATIONS_ALL)
@@ -140,8 +140,8 @@ def _sampled_rounds(rounds: int) -> Sequence[int]:
     return [start + offset for start in starts for offset in range(STRETCH_ROUNDS)]
 
 
-async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[RoundRecord]:
-    records: list[RoundRecord] = []
+async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[ExtendedRound]:
+    records: list[ExtendedRound] = []
     async for _, record in read_concurrently(numbers, partial(sound_round, exchange)):
         if record is not None:
             records.append(record)
@@ -161,7 +161,7 @@ async def _read_evaluations(exchange: Exchange, keys: Sequence[str]) -> list[Eva
 
 
 def _only_in_records(
-    records: Sequence[RoundRecord], stored: Sequence[Evaluation]
+    records: Sequence[ExtendedRound], stored: Sequence[Evaluation]
 ) -> list[Evaluation]:
     """The values that a node did not store as evaluations, because every snapshot had one."""
     identity = attrgetter("name", "learner", "value")

@@ -8,7 +8,7 @@ from gradientmail.commands.runs.records import read_records, step_metrics
 from gradientmail.features.metrics.evaluations import Evaluation, held_out_losses, is_held_out_loss
 from gradientmail.features.metrics.fields import LOSS, mean_loss
 from gradientmail.node.records import Exchange
-from gradientmail.node.run import Run
+from gradientmail.node.run import ExtendedRun
 
 MOST_KEPT = 20
 """Only the newest kept rounds are listed, this many at most."""
@@ -33,7 +33,11 @@ class KeptRound:
 
 
 async def read_kept_rounds(
-    exchange: Exchange, run: Run, newest: int, stored: Sequence[Evaluation], cache: MeanCache
+    exchange: Exchange,
+    run: ExtendedRun,
+    newest: int,
+    stored: Sequence[Evaluation],
+    cache: MeanCache,
 ) -> tuple[KeptRound, ...]:
     """The kept rounds with their held-out losses, or with mean training losses if none has one."""
     all_kept = run.kept_rounds(newest)

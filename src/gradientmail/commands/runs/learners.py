@@ -35,9 +35,9 @@ from gradientmail.features.departures.records import (
 )
 from gradientmail.features.diagnostics.model import is_outlier
 from gradientmail.features.job.keys import out_among
-from gradientmail.node.records import Exchange, Participant, RoundRecord
+from gradientmail.node.records import Exchange, ExtendedParticipant, ExtendedRound
 
-type Contributions = Sequence[tuple[RoundRecord, Participant]]
+type Contributions = Sequence[tuple[ExtendedRound, ExtendedParticipant]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +118,12 @@ class NodeRecords:
 class Rounds:
     """The rounds by which the nodes are judged."""
 
-    recent: Sequence[RoundRecord]
+    recent: Sequence[ExtendedRound]
     fragments: int
     in_flight: int = 0
     commit_seconds: float = math.inf
     """The age of the newest round; infinite if it is unknown."""
-    earlier: Sequence[RoundRecord] = ()
+    earlier: Sequence[ExtendedRound] = ()
     """A sample of the rounds before the ``recent`` ones, in order."""
 
     @property
@@ -137,7 +137,7 @@ class Rounds:
         return self.commit_seconds + sum(gaps_of(records))
 
 
-def gaps_of(records: Sequence[RoundRecord]) -> list[float]:
+def gaps_of(records: Sequence[ExtendedRound]) -> list[float]:
     """The seconds between commits. None is negative, although the aggregators' clocks differ."""
     times = [record.closed_at for record in records if record.closed_at]
     return [max(end - start, 0.0) for start, end in pairwise(times)]
@@ -158,7 +158,7 @@ async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> NodeRecords:
 
 def learners_of(fleet: NodeRecords, rounds: Rounds, now: float) -> tuple[LearnerStatus, ...]:
     """The nodes that hold a lease, are in the recent rounds, are out or are missed, by name."""
-    merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
+    merged: dict[str, list[tuple[ExtendedRound, ExtendedParticipant]]] = {}
     for record in rounds.recent:
         for part in record.participants:
             merged.setdefault(part.learner, []).append((record, part))
@@ -212,7 +212,7 @@ def _end_of_silent(history: NodeHistory, last_round: int, rounds: Rounds) -> Mom
     return end_of(max(gone_from - rounds.in_flight, 0), history.joined)
 
 
-def names_in(record: RoundRecord) -> set[str]:
+def names_in(record: ExtendedRound) -> set[str]:
     """The nodes that a round shows to have been alive."""
     names = {*(part.learner for part in record.participants), *dict(record.rejected)}
     return names | {record.merger} if record.merger else names

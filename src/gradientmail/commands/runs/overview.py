@@ -26,8 +26,8 @@ from gradientmail.features.departures.node_states import PAUSE_SECONDS
 from gradientmail.features.job.holdings import CountReason
 from gradientmail.features.job.keys import END, early_stop_key, parse_stop_key
 from gradientmail.features.job.ledger import JobLedger
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import sound_round
 
 OVERRUN = 8
@@ -63,7 +63,7 @@ class Overview:
     phase: Phase
     newest: int
     """The newest committed round, or −1 if there is none."""
-    records: Sequence[RoundRecord]
+    records: Sequence[ExtendedRound]
     """The readable ones of the recent rounds."""
     commit_seconds: float | None
     """The age of the newest round."""
@@ -97,7 +97,7 @@ def is_reached(stop: tuple[str, int] | None, newest: int, samples: int | None) -
     return (newest if unit == "round" else samples or 0) >= number
 
 
-async def observe(exchange: Exchange, run: Run, now: float) -> Overview:
+async def observe(exchange: Exchange, run: ExtendedRun, now: float) -> Overview:
     """Like ``read_overview``, but wait briefly for another round if only clocks say none comes."""
     overview = await read_overview(exchange, run, now)
     age = overview.commit_seconds or 0.0
@@ -116,7 +116,7 @@ async def observe(exchange: Exchange, run: Run, now: float) -> Overview:
 
 async def read_overview(
     exchange: Exchange,
-    run: Run,
+    run: ExtendedRun,
     now: float,
     *,
     recent: int = RECENT,
@@ -185,7 +185,9 @@ async def read_overview(
     )
 
 
-async def _ledger(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> JobLedger:
+async def _ledger(
+    exchange: Exchange, run: ExtendedRun, records: Sequence[ExtendedRound]
+) -> JobLedger:
     """Return the run's ledger as of the last of these ``records``."""
     newest = range(records[-1].round + 1)[-len(run.fragments) :] if records else ()
     known = {record.round for record in records}
@@ -200,7 +202,7 @@ def _was_interrupted(fleet: NodeRecords, learners: Sequence[LearnerStatus]) -> b
 
 
 def _age_by_slow_aggregator(
-    newest: RoundRecord, fleet: NodeRecords, learners: Sequence[LearnerStatus], now: float
+    newest: ExtendedRound, fleet: NodeRecords, learners: Sequence[LearnerStatus], now: float
 ) -> float | None:
     """The newest round's age at its aggregator's last heartbeat, if that node's clock is behind.
 
@@ -217,8 +219,8 @@ def _age_by_slow_aggregator(
 
 
 async def _earlier_records(
-    exchange: Exchange, records: Sequence[RoundRecord], fleet: NodeRecords
-) -> list[RoundRecord]:
+    exchange: Exchange, records: Sequence[ExtendedRound], fleet: NodeRecords
+) -> list[ExtendedRound]:
     """Sample over ``PAUSE_SECONDS`` before ``records``, if a lease's holder is in none of them."""
     gaps = gaps_of(records)
     holders = (name for name in fleet.beats if name not in fleet.absences)
@@ -230,14 +232,17 @@ async def _earlier_records(
     return await read_records(exchange, range(start, end, 1 + (end - start) // EARLIER))
 
 
-def _round_seconds(records: Sequence[RoundRecord], joined: float) -> float | None:
+def _round_seconds(records: Sequence[ExtendedRound], joined: float) -> float | None:
     times = [record.closed_at for record in records if record.closed_at]
     gaps = [max(end - start, 0.0) for start, end in pairwise(times) if not start < joined < end]
     return statistics.fmean(gaps) if sum(gaps) > 0 else None
 
 
 async def _pending_stop(
-    exchange: Exchange, run: Run, stop: tuple[str, int] | None, records: Sequence[RoundRecord]
+    exchange: Exchange,
+    run: ExtendedRun,
+    stop: tuple[str, int] | None,
+    records: Sequence[ExtendedRound],
 ) -> tuple[str, int] | None:
     """The stop request; None if the run has gone on for longer than its nodes take to leave."""
     learners = len({part.learner for record in records for part in record.participants})

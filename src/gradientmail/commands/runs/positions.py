@@ -9,11 +9,11 @@ from gradientmail.features.sharding.cursors import Cursor, read_cursor
 from gradientmail.features.sharding.keys import CURSORS, cursor_key, parse_cursor_key
 from gradientmail.features.sharding.upgrade.grants import uncommitted
 from gradientmail.node.records import Exchange
-from gradientmail.node.run import Run
+from gradientmail.node.run import ExtendedRun
 
 
 async def cursors_at(
-    exchange: Exchange, run: Run, last: int, on_damage: Callable[[ProtocolError], None]
+    exchange: Exchange, run: ExtendedRun, last: int, on_damage: Callable[[ProtocolError], None]
 ) -> dict[str, Cursor]:
     """Return each data set's cursor for a fork that starts from round ``last``.
 

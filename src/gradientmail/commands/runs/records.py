@@ -9,8 +9,8 @@ from gradientmail.errors import ProtocolError
 from gradientmail.features.metrics import evaluations as stored
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss
 from gradientmail.features.metrics.fields import LOSS
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import sound_round
 
 RECENT = 24
@@ -19,7 +19,7 @@ LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""
 
 
-async def newest_round(exchange: Exchange, run: Run) -> int:
+async def newest_round(exchange: Exchange, run: ExtendedRun) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
     The aggregator claims the next round with each commit, so the newest claim usually gives the
@@ -48,13 +48,13 @@ async def newest_round(exchange: Exchange, run: Run) -> int:
     return newest
 
 
-async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[RoundRecord]:
+async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[ExtendedRound]:
     """The readable records of these rounds, in order."""
     found = await asyncio.gather(*(sound_round(exchange, number) for number in numbers))
     return [record for record in found if record is not None]
 
 
-def newest_with_metrics(run: Run, records: Sequence[RoundRecord]) -> list[RoundRecord]:
+def newest_with_metrics(run: ExtendedRun, records: Sequence[ExtendedRound]) -> list[ExtendedRound]:
     """The records that give a run's current loss and metrics: the newest one of each fragment."""
     with_metrics = [
         record for record in records[-RECENT:] if any(part.metrics for part in record.participants)
@@ -62,7 +62,7 @@ def newest_with_metrics(run: Run, records: Sequence[RoundRecord]) -> list[RoundR
     return with_metrics[-len(run.fragments) :]
 
 
-def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
+def mean_metrics(records: Sequence[ExtendedRound]) -> dict[str, float]:
     """The mean of each metric but the loss, over all merged contributions that have it."""
     by_name: dict[str, list[float]] = {}
     for metric in step_metrics(records, lambda _: True):
@@ -75,7 +75,7 @@ def mean_metrics(records: Sequence[RoundRecord]) -> dict[str, float]:
 
 
 def step_metrics(
-    records: Sequence[RoundRecord], is_wanted: Callable[[str], bool]
+    records: Sequence[ExtendedRound], is_wanted: Callable[[str], bool]
 ) -> Iterator[Evaluation]:
     """The wanted metrics of merged contributions, as evaluations, without the training loss."""
     for record in records:

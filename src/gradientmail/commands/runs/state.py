@@ -26,8 +26,8 @@ from gradientmail.features.job.keys import END, early_stop_key
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.features.metrics.fields import Best, mean_loss
 from gradientmail.features.sharding.keys import CATALOG
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun
 
 OLDER = 14
 """Up to this many older rounds are sampled for their losses."""
@@ -126,7 +126,7 @@ class Status:
 
 
 async def read_status(
-    exchange: Exchange, run: Run, now: float, cache: MeanCache | None = None
+    exchange: Exchange, run: ExtendedRun, now: float, cache: MeanCache | None = None
 ) -> Status:
     """Read the state at the time ``now``. Repeated calls save requests by sharing a ``cache``."""
     if cache is None:
@@ -210,7 +210,7 @@ async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
 
 
 async def _losses(
-    exchange: Exchange, recent: range, records: Sequence[RoundRecord]
+    exchange: Exchange, recent: range, records: Sequence[ExtendedRound]
 ) -> tuple[tuple[int, float], ...]:
     older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
     means = [(record.round, mean_loss([record])) for record in (*older, *records)]
@@ -218,20 +218,20 @@ async def _losses(
 
 
 async def _period(
-    exchange: Exchange, run: Run, recent: range, records: Sequence[RoundRecord]
+    exchange: Exchange, run: ExtendedRun, recent: range, records: Sequence[ExtendedRound]
 ) -> int | None:
     # A sync interval of 24 fragments lies between 25 records, and its rounds may be far from equal.
     before = await read_records(exchange, range(recent.start)[-1:])
     return period_steps([*before, *records], len(run.fragments))
 
 
-def _cosines(run: Run, records: Sequence[RoundRecord]) -> list[float | None]:
+def _cosines(run: ExtendedRun, records: Sequence[ExtendedRound]) -> list[float | None]:
     """The cosines of the fragments in which parallel pseudo-gradients mean something."""
     return [record.cosine for record in records if record.fragment not in run.always_parallel]
 
 
 async def _first_cosine(
-    exchange: Exchange, run: Run, learners: Sequence[LearnerStatus]
+    exchange: Exchange, run: ExtendedRun, learners: Sequence[LearnerStatus]
 ) -> float | None:
     first = await read_records(exchange, range(FIRST_ROUNDS))
     live = {found.learner for found in learners if found.state == "live"}
@@ -242,7 +242,7 @@ async def _first_cosine(
 
 
 async def _damaged(
-    exchange: Exchange, recent: range, records: Sequence[RoundRecord]
+    exchange: Exchange, recent: range, records: Sequence[ExtendedRound]
 ) -> tuple[int, ...]:
     if not recent and await exchange.damage_of(0):
         return (0,)

@@ -22,8 +22,8 @@ from gradientmail.features.admission.liveness import read_beats
 from gradientmail.features.departures.records import UNPLANNED
 from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.model_state.keys import parse_state_key
-from gradientmail.node.records import Exchange, RoundRecord
-from gradientmail.node.run import Run, read_run
+from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.node.run_keys import is_run_key
 
 SIZED_ROUNDS = 64
@@ -140,7 +140,7 @@ async def _lease_holders(exchange: Exchange, now: float) -> tuple[str, ...]:
     return tuple(node.learner for node in learners if node.is_alive)
 
 
-async def _payload_bytes(exchange: Exchange, run: Run) -> int:
+async def _payload_bytes(exchange: Exchange, run: ExtendedRun) -> int:
     """A listing gives no sizes, so they come from the records that refer to the payloads."""
     total = sum(ref.size for ref in run.manifest.init)
     commits = defaultdict[int, list[str]](list)
@@ -160,6 +160,6 @@ async def _payload_bytes(exchange: Exchange, run: Run) -> int:
     return total + round(len(commits) * fmean(sizes or [0]) + states * fmean(state_sizes or [0]))
 
 
-def _commit_bytes(record: RoundRecord, stored: Sequence[str]) -> int:
+def _commit_bytes(record: ExtendedRound, stored: Sequence[str]) -> int:
     refs = [record.theta, record.outer, *([record.update.payload] if record.update else [])]
     return sum(ref.size for ref in refs if ref.key in stored)

@@ -14,7 +14,7 @@ from gradientmail.features.admission.jobs import JobLog
 from gradientmail.features.departures.keys import departure_key, journal_key
 from gradientmail.features.departures.node_histories import JOINED, LOST, MERGES, end_of
 from gradientmail.features.departures.records import read_details
-from gradientmail.node.records import Exchange, RoundRecord
+from gradientmail.node.records import Exchange, ExtendedRound
 from gradientmail.verification.reading import read_concurrently
 
 MOST_EVENTS = 300
@@ -44,7 +44,7 @@ class Happening(NamedTuple):
 
 
 async def read_timeline(
-    exchange: Exchange, fleet: NodeRecords, records: Sequence[RoundRecord]
+    exchange: Exchange, fleet: NodeRecords, records: Sequence[ExtendedRound]
 ) -> tuple[list[Happening], int]:
     """Return up to ``MOST_EVENTS`` events in order, and the number of those that are left out."""
     events = [*_recorded(exchange.run_id, fleet), *_in_rounds(records)]
@@ -87,7 +87,7 @@ def _recorded(run_id: str, fleet: NodeRecords) -> Iterator[Happening]:
             yield Happening(number, rank - 0.5, entry.learner, LOST_IN_WORDS, key)
 
 
-def _in_rounds(records: Sequence[RoundRecord]) -> Iterator[Happening]:
+def _in_rounds(records: Sequence[ExtendedRound]) -> Iterator[Happening]:
     """The gaps between commits, and the terms of dedicated aggregators, which keep no journal."""
     pairs = [pair for pair in pairwise(records) if pair[1].round == pair[0].round + 1]
     gaps = [sum(gaps_of(pair)) for pair in pairs]

@@ -81,7 +81,8 @@ class Record:
     @classmethod
     def from_bytes(cls, data: Buffer) -> Self:
         """Decode untrusted bytes. Raises only ``ProtocolError``, which names what is wrong."""
-        what = cls.__name__.removesuffix("Record").lower()
+        kind = next(base for base in cls.__mro__ if Record in base.__bases__)
+        what = kind.__name__.removesuffix("Record").lower()
         return cls.from_members(parse(data, what, cls._most_bytes), what)
 
     @classmethod

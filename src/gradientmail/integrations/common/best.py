@@ -18,7 +18,7 @@ from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.metrics.fields import Best
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.node.records import Exchange
-from gradientmail.node.run import Run, read_run
+from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.session import lookup
 from gradientmail.session.align import align_to
 
@@ -96,7 +96,7 @@ def warn(trainer_session: TrainerSession, detail: str) -> None:
     trainer_session.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
 
 
-async def _lag(exchange: Exchange, run: Run, best: Best) -> float:
+async def _lag(exchange: Exchange, run: ExtendedRun, best: Best) -> float:
     """The share of the job between the best state and the last one before the evaluation."""
 
     async def samples(number: int) -> int:
@@ -108,7 +108,7 @@ async def _lag(exchange: Exchange, run: Run, best: Best) -> float:
     return distance / (run.algorithm.total_samples or 1)
 
 
-async def _open(exchange: Exchange) -> tuple[Run, EvaluationLog, CommitLog]:
+async def _open(exchange: Exchange) -> tuple[ExtendedRun, EvaluationLog, CommitLog]:
     manifest = await exchange.manifest()
     if manifest is None:
         raise GradientMailError("the run has been deleted")

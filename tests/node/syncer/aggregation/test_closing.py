@@ -22,7 +22,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.syncer.aggregation.collector import judge
 from gradientmail.events import SnapshotRejected
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.records import SnapshotRecord
+from gradientmail.node.records import ExtendedSnapshot
 
 # In a world
 
@@ -107,7 +107,7 @@ def test_judging_needs_nothing_but_the_record() -> None:
     digest = "a" * 64
     ref = {"key": f"blobs/snapshots/0000000004/b/{digest}.safetensors", "sha256": digest, "size": 9}
 
-    def record(**changes: object) -> SnapshotRecord:
+    def record(**changes: object) -> ExtendedSnapshot:
         row = {
             "learner": "b",
             "round": 4,
@@ -122,7 +122,7 @@ def test_judging_needs_nothing_but_the_record() -> None:
             "payload": ref,
             **changes,
         }
-        return SnapshotRecord.from_bytes(json.dumps(row).encode())
+        return ExtendedSnapshot.from_bytes(json.dumps(row).encode())
 
     def reason(**changes: object) -> str | None:
         verdict = judge(record(**changes), digest=digest, base_version=2)

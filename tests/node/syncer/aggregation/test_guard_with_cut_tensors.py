@@ -18,7 +18,7 @@ from gradientmail.algorithm.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.utils.clock import at_once
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import slice_of
@@ -72,7 +72,7 @@ def train(seed, *, cut, nodes, own_rows, dense, sick_from=STEPS, steps=STEPS, st
     run_virtual(lambda: train_together(world.nodes, steps))
     box = world.store.mailbox
     keys = at_once(box.list("rounds/"))
-    records = [RoundRecord.from_bytes(at_once(box.get(key))) for key in keys]
+    records = [ExtendedRound.from_bytes(at_once(box.get(key))) for key in keys]
     error = world.nodes[0].training.model["table"] - targets["table"]
     return Outcome(records, float(np.square(error).mean()), world)
 

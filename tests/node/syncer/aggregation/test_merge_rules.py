@@ -17,7 +17,7 @@ from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs.learners import NodeRecords, Rounds, learners_of
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 from gradientmail.verification import verify
 
 FLUSHING = DiLoCo(sync_every=20, fragments=2, flush_on_close=True)
@@ -57,7 +57,7 @@ def train(world, steps):
 
 def statuses(world):
     found = [
-        RoundRecord.from_bytes(json.dumps(record).encode()) for record in records(world.archive)
+        ExtendedRound.from_bytes(json.dumps(record).encode()) for record in records(world.archive)
     ]
     rounds = Rounds(found, world.algorithm.fragments)
     return {status.learner: status for status in learners_of(NodeRecords(), rounds, 0.0)}

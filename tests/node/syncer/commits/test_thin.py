@@ -27,7 +27,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.running_node import Executors
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.clock import inline
 from gradientmail.verification import verify
 
@@ -282,7 +282,7 @@ def test_a_handover_loses_no_kept_delta_and_does_not_stall():
 
 async def merger(world, seconds, wrap=lambda box: box):
     """The events of a merger that is killed after ``seconds``."""
-    settings = Settings("merge--1", 1.0, 5.0, 15.0)
+    settings = ExtendedSettings("merge--1", 1.0, 5.0, 15.0)
     heard = []
     executors = Executors(VirtualClock(), Random(0), inline, inline, has_disk=False)
     node = DedicatedAggregator(

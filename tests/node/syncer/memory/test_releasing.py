@@ -35,9 +35,9 @@ from gradientmail.features.recipes import base as recipes
 from gradientmail.features.scratch.folder import Scratch
 from gradientmail.features.scratch.mapped_files import MappedFiles
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
+from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedSnapshot
 from gradientmail.node.run import read_run
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.clock import MonotonicClock, inline
 
@@ -86,7 +86,7 @@ class Round:
         self.fragment = cut_into_fragments(schema, algorithm)[0]
         key = layout.init_blob_key(0, "0" * 64, layout.RAW_EXT)
         self.run = read_run(
-            Manifest(
+            ExtendedManifest(
                 schema=schema,
                 plan=(("w",),),
                 algorithm=algorithm.to_json(),
@@ -96,7 +96,7 @@ class Round:
             )
         )
         self.node = Context(
-            settings=Settings("me"),
+            settings=ExtendedSettings("me"),
             run=self.run,
             exchange=self.exchange,
             # A collector looks at what it is given.
@@ -128,7 +128,7 @@ class Round:
 
     async def take(self, learner: str, payload: Payload, *, accepted: bool = True) -> None:
         """Have the collector take it in."""
-        record = SnapshotRecord(
+        record = ExtendedSnapshot(
             learner=learner,
             round=0,
             local_step=2,

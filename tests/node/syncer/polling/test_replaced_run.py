@@ -10,7 +10,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
 from gradientmail.events import TaskFailed
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.records import RoundRecord
+from gradientmail.node.records import ExtendedRound
 
 
 async def wipe(world) -> None:
@@ -313,7 +313,7 @@ def test_a_snapshot_that_a_killed_node_of_the_old_run_left_is_not_merged(name) -
         await asyncio.sleep(5)
         await new.train(20)
         await new.close()
-        first = RoundRecord.from_bytes(await world.archive.get("rounds/0000000000.json"))
+        first = ExtendedRound.from_bytes(await world.archive.get("rounds/0000000000.json"))
         assert [(part.learner, part.tokens / part.steps) for part in first.participants] == [
             (name, 8)
         ]
