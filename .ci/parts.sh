@@ -103,7 +103,7 @@ part_oldest_torch() {
 
 part_oldest_extras() {
     use_versions -r .ci/oldest-extras.txt
-    pytest -n 0 tests/algorithm/test_recorded_runs.py tests/exchange/test_compression.py \
+    pytest -n 0 tests/core/algorithm/test_recorded_runs.py tests/core/exchange/test_compression.py \
         tests/backend/test_mlx_sessions.py tests/backend/numpy/test_sessions.py tests/arithmetic/test_kernels.py \
         tests/session/test_agreement.py tests/mailbox/s3/test_training.py -m "not soak"
 }

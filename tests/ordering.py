@@ -9,7 +9,7 @@ LANES = (
     ("processes/", "test_examples", "benchmarks/test_link", "mailbox/s3/test_processes"),
     ("mailbox/s3/", "commands/", "launch/"),
     ("session/ranks/", "backend/", "mailbox/", "patterns/", "docs/"),
-    ("benchmarks/", "node/syncer/aggregation/test_killed_closer", "session/test_", "simulation/"),
+    ("benchmarks/", "core/syncer/aggregation/test_killed_closer", "session/test_", "simulation/"),
 )
 """The files and folders that each of four workers begins with. The first match counts."""
 

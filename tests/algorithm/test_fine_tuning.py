@@ -7,8 +7,8 @@ import math
 import numpy as np
 import pytest
 import torch
+from tests.core.syncer.worlds import World
 from tests.lasting_runs import leave_lasting_run
-from tests.node.syncer.worlds import World
 from tests.session.models import QUICK, Events
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together

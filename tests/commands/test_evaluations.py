@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from tests.commands.histories import evaluate, history, plant
 from tests.commands.test_report import data_of, drawn
+from tests.core.syncer.history import records
+from tests.core.syncer.worlds import World
 from tests.evaluations import evaluations_in
-from tests.node.syncer.history import records
-from tests.node.syncer.worlds import World
 from tests.session.models import QUICK
 from tests.simulator.virtual_time import run_virtual
 

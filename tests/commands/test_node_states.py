@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 import pytest
-from tests.node.syncer.worlds import World
+from tests.core.syncer.worlds import World
 from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.sizes import full_size
 

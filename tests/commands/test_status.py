@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from tests.commands.histories import evaluate, history, lease, plant
-from tests.node.syncer.worlds import World
+from tests.core.syncer.worlds import World
 from tests.promises.test_recorded_programs import RECORDED
 from tests.simulator.virtual_time import run_virtual
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history, plant
-from tests.node.syncer.worlds import World, drift, happened
+from tests.core.syncer.worlds import World, drift, happened
 from tests.session.models import QUICK
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history
-from tests.node.syncer.aggregation.test_guard import OPTIONS, live, wanderer
-from tests.node.syncer.history import records
-from tests.node.syncer.worlds import World, happened
-from tests.node.timing.test_period import Fleet, link
+from tests.core.syncer.history import records
+from tests.core.syncer.worlds import World, happened
+from tests.features.clipping.test_guard import OPTIONS, live, wanderer
+from tests.features.timing.test_period import Fleet, link
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import plant
-from tests.exchange.wire import RUNS
-from tests.node.syncer.worlds import World
+from tests.core.exchange.wire import RUNS
+from tests.core.syncer.worlds import World
 from tests.recordings import GOLDEN
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual

@@ -5,7 +5,7 @@ import errno
 import logging
 
 import pytest
-from tests.node.syncer.worlds import World
+from tests.core.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm

@@ -14,12 +14,12 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from datasets.distributed import split_dataset_by_node
+from tests.features.sharding.test_loaders import ALL, Stream, life, node, rank_reads, train
 from tests.integrations import kit, test_lightning, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.modules import QUIET
 from tests.promises.dealing import TRAINERS_LOADERS, check_goes_on
 from tests.recordings import GOLDEN
-from tests.session.data.test_loaders import ALL, Stream, life, node, rank_reads, train
 from tests.session.models import net
 from tests.session.ranks.launch import on_ranks
 from torch.utils.data import DataLoader

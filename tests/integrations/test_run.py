@@ -18,11 +18,11 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from tests.docs.pages import snippets
+from tests.features.sharding.test_loaders import Stream
 from tests.integrations import kit
 from tests.integrations.modules import QUIET, Module, Steps
 from tests.integrations.test_data import Noting
 from tests.launch.adopting import adopting
-from tests.session.data.test_loaders import Stream
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 

@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from tests.exchange.wire import recorded
+from tests.core.exchange.wire import recorded
 
 import gradientmail as gm
 from gradientmail.commands import main

@@ -8,8 +8,8 @@ from typing import override
 
 import numpy as np
 import pytest
-from tests.node.syncer.history import payload, records
-from tests.node.syncer.worlds import World, train_until
+from tests.core.syncer.history import payload, records
+from tests.core.syncer.worlds import World, train_until
 from tests.session.models import QUICK
 from tests.simulator.virtual_time import run_virtual
 

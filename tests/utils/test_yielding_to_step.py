@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tests.node.learner.bench import Bench
+from tests.core.learner.bench import Bench
 from tests.session.models import ALGORITHM, QUICK, net
 
 import gradientmail as gm

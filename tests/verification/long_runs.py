@@ -5,7 +5,7 @@ import re
 from functools import cache
 from typing import Any
 
-from tests.node.syncer.worlds import World
+from tests.core.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 

@@ -5,7 +5,7 @@ import contextlib
 from random import Random
 
 import pytest
-from tests.exchange.wire import recorded
+from tests.core.exchange.wire import recorded
 from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.verification.long_runs import long_run
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.exchange.wire import RUNS, recorded
-from tests.node.syncer.worlds import World
+from tests.core.exchange.wire import RUNS, recorded
+from tests.core.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 

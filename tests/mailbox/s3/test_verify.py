@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.exchange.wire import recorded
+from tests.core.exchange.wire import recorded
 from tests.mailbox.s3 import servers
 
 from gradientmail.commands import main

@@ -7,7 +7,7 @@ from random import Random
 import numpy as np
 import pytest
 import torch
-from tests.session.data.test_sketches import (
+from tests.features.sharding.test_sketches import (
     SAME,
     SIZE,
     chats,

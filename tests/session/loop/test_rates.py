@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from tests.node.syncer.worlds import Archive, World
+from tests.core.syncer.worlds import Archive, World
 from tests.session.loop.scripts import ROWS, Script, together, values
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together

@@ -1,6 +1,6 @@
 """Estimates the requests of a run and their cost, with formulas fitted to measured counts.
 
-``tests/node/syncer/test_requests.py`` compares the estimates with the requests of simulated nodes.
+``tests/node/test_requests.py`` compares the estimates with the requests of simulated nodes.
 The formulas assume a healthy run: nodes step evenly, and the same node is always the aggregator.
 Rates are totals over all nodes.
 """
