@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Container, Mapping, Sequence
-from typing import override
 
 from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
@@ -14,7 +13,6 @@ from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.utils.schema import Schema, TensorSpec
 from gradientmail.utils.slices import SliceSpec
 
@@ -70,12 +68,9 @@ class ConfiguredRun(Run):
         return [version * count - 1 for version in of_last if version in of_first]
 
 
-class FormatStamp(Attachment):
-    """Writes the run's ``format`` into each round's record."""
-
-    @override
-    def round_fields(self, collector: Collector) -> Fields:
-        return {"format": ConfiguredRun.of(collector.context.run).format}
+def format_fields(collector: Collector) -> Fields:
+    """Return the run's ``format``, for a round's record."""
+    return {"format": ConfiguredRun.of(collector.context.run).format}
 
 
 def has_slices(fragment: Fragment) -> bool:

@@ -3,18 +3,18 @@
 from dataclasses import replace
 from functools import partial
 
-from gradientmail.algorithm.run import FormatStamp
+from gradientmail.algorithm.run import format_fields
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.features.carry.loader import Carry, carries
-from gradientmail.features.diagnostics.round_tally import TallyAttachment
+from gradientmail.features.diagnostics.round_tally import tally_fields
 from gradientmail.features.diagnostics.timekeeper import Timekeeper
 from gradientmail.features.history.retention import KeptVersions
 from gradientmail.features.incremental.commits import ThinCommits
 from gradientmail.features.incremental.storage import ThinStorage
-from gradientmail.features.job.bookkeeping import LedgerAttachment
+from gradientmail.features.job.bookkeeping import ledger_fields, ledger_participant_fields
 from gradientmail.features.job.relay import JobRelay
-from gradientmail.features.metrics.best import BestChoice, best_round
+from gradientmail.features.metrics.best import best_fields, best_round, metrics_fields
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.model_state.transfers import StateTransfers
 from gradientmail.features.model_state.versions import StateChoice
@@ -34,14 +34,11 @@ def aggregator_plugins(
     commits = PrefetchingCommits
     if isinstance(run.storage, ThinStorage):
         commits = partial(ThinCommits, storage=run.storage, shared_state=shared_state)
+    states = StateChoice(context)
     return Plugins(
-        attachments=(
-            LedgerAttachment(),
-            StateChoice(context),
-            BestChoice(),
-            TallyAttachment(),
-            FormatStamp(),
-        ),
+        participant_fields=(ledger_participant_fields, metrics_fields),
+        round_fields=(ledger_fields, states.round_fields, best_fields, tally_fields, format_fields),
+        cleanups=(states.clean,),
         update_rule=RecipeRule,
         pacing=partial(
             MeasuredPacing,
@@ -63,17 +60,36 @@ def training_plugins(
 ) -> Plugins:
     """Return all plugins of a node that trains. It began to join at ``began_at``."""
     run = ExtendedRun.of(context.run)
-    plugins = aggregator_plugins(context, settings, shared_state)
-    attachments = (
-        *plugins.attachments,
-        JobRelay(context, shared_state.job),
-        SpeedReport(context, run.timing, shared_state.costs, is_billed=bool(settings.is_billed)),
-        Timekeeper(context, shared_state, shared_state.costs, began_at),
-        evaluations,
-        shared_state.requests,
-        StateTransfers(context, shared_state, shared_state.model_state),
+    costs = shared_state.costs
+    speeds = SpeedReport(context, run.timing, costs, is_billed=bool(settings.is_billed))
+    times = Timekeeper(context, shared_state, costs, began_at)
+    plugins = replace(
+        aggregator_plugins(context, settings, shared_state),
+        tasks=(evaluations.start,),
+        relays=(JobRelay(context, shared_state.job).relay,),
+        on_snapshot=(
+            speeds.note_snapshot,
+            times.note_snapshot,
+            shared_state.requests.note_snapshot,
+        ),
+        before_upload=(evaluations.before_upload,),
+        snapshot_fields=(
+            speeds.snapshot_fields,
+            times.snapshot_fields,
+            evaluations.snapshot_fields,
+        ),
     )
-    loader = plugins.loader
+    if not shared_state.model_state.is_local:
+        transfers = StateTransfers(context, shared_state, shared_state.model_state)
+        plugins = replace(
+            plugins,
+            tasks=(*plugins.tasks, transfers.start),
+            before_upload=(*plugins.before_upload, transfers.before_upload),
+            snapshot_fields=(*plugins.snapshot_fields, transfers.snapshot_fields),
+            last_downloads=(transfers.bring_newest,),
+            releases=(transfers.release,),
+        )
     if carries(run.algorithm, settings.carry):
-        loader = Carry(context, shared_state.job, shared_state.outage, settings.carry)
-    return replace(plugins, attachments=attachments, loader=loader)
+        carry = Carry(context, shared_state.job, shared_state.outage, settings.carry)
+        plugins = replace(plugins, loader=carry)
+    return plugins

@@ -1,6 +1,6 @@
 """How features plug into the background thread. Every default is the published behavior."""
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,59 +18,48 @@ from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.retention import ReadRecord, Retention
 from gradientmail.core.syncer.tasks import Tasks
 
-# ruff: noqa: ARG002 - the defaults ignore what features need
+type SnapshotFields = Callable[[float | None], Fields]
+type ParticipantFields = Callable[[Collector, SnapshotRecord], Fields]
+type RoundFields = Callable[[Collector], Fields]
+type Cleanup = Callable[[Retention, Collection[SnapshotRecord] | None], Awaitable[None]]
 
 
-class Attachment:
-    """The background half of a feature. It adds its fields to the records, and may run a task."""
-
-    def start(self, tasks: Tasks) -> None:
-        """Start the feature's tasks, once the node has joined."""
-
-    def relay(self) -> None:
-        """Pass what polling has found to the feature's half on the training thread."""
-
-    # While a snapshot is published
-
-    def note_snapshot(self, outgoing: Outgoing) -> None:
-        """The work on a snapshot begins."""
-
-    async def before_upload(self, outgoing: Outgoing) -> None:
-        """Store what the snapshot's record will name. It is called again for each retry."""
-
-    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
-        """Return further fields for its record. A snapshot that came too late has no time."""
-        return {}
-
-    # While this node closes a round
-
-    def participant_fields(self, collector: Collector, snapshot: SnapshotRecord) -> Fields:
-        """Return further fields for an accepted snapshot's entry in the round's record."""
-        return {}
-
-    def round_fields(self, collector: Collector) -> Fields:
-        """Return further fields for the round's record. One write commits them and the weights."""
-        return {}
-
-    async def clean(
-        self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
-    ) -> None:
-        """Delete the feature's stale objects after a commit of ``snapshots``; with None, all."""
-
-    # While the node leaves
-
-    async def bring_newest(self) -> None:
-        """Download what belongs to the newest commits."""
-
-    def release(self) -> None:
-        """Release all payloads."""
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Plugins:
-    """All that is plugged into one ``Syncer``."""
+    """The functions and classes that features add to a node's background thread.
 
-    attachments: Sequence[Attachment] = ()
+    The functions of each sequence are called in their order. All are empty by default.
+    """
+
+    # While this node runs
+    tasks: Sequence[Callable[[Tasks], None]] = ()
+    """Each starts background tasks, once the node has joined."""
+    relays: Sequence[Callable[[], None]] = ()
+    """Each passes what polling has found to the training thread, after every change."""
+
+    # While it uploads a snapshot
+    on_snapshot: Sequence[Callable[[Outgoing], None]] = ()
+    """Each is called once for a snapshot, before its pseudo-gradient is computed."""
+    before_upload: Sequence[Callable[[Outgoing], Awaitable[None]]] = ()
+    """Each stores what the snapshot's record will name. A retry calls it again."""
+    snapshot_fields: Sequence[SnapshotFields] = ()
+    """Each returns fields for that record, given the upload's seconds, or None if it was late."""
+
+    # While it closes a round
+    participant_fields: Sequence[ParticipantFields] = ()
+    """Each returns fields for one accepted snapshot's entry in the round's record."""
+    round_fields: Sequence[RoundFields] = ()
+    """Each returns fields for the round's record. One write commits them and the weights."""
+    cleanups: Sequence[Cleanup] = ()
+    """Each deletes what a commit of these snapshots has made garbage; with None, all garbage."""
+
+    # While it leaves
+    last_downloads: Sequence[Callable[[], Awaitable[None]]] = ()
+    """Each downloads what belongs to the newest commits, besides their parameters."""
+    releases: Sequence[Callable[[], None]] = ()
+    """Each releases its payloads, after the event loop has ended."""
+
+    # The parts that a feature may replace
     update_rule: Callable[[Collector], UpdateRule] = UpdateRule
     pacing: Callable[[Context, RoundClaim], Pacing] = Pacing
     commits: Callable[[Context, OwnDeltas], Commits] = Commits

@@ -45,7 +45,7 @@ class Publisher:
         self._shared_state = shared_state
         self._snapshot_buffers = snapshot_buffers
         self._loader = plugins.loader
-        self._attachments = plugins.attachments
+        self._plugins = plugins
         self._own_deltas = own_deltas
         self._commits = commits
         self._last_taken = -1, 0.0
@@ -95,8 +95,8 @@ class Publisher:
         if self._last_taken == (round_number, outgoing.started):
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
-        for attachment in self._attachments:
-            attachment.note_snapshot(outgoing)
+        for note_snapshot in self._plugins.on_snapshot:
+            note_snapshot(outgoing)
         context.poller.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
             if self._commits.uploads_finals():
@@ -111,8 +111,8 @@ class Publisher:
 
         async def attempt() -> None:
             nonlocal sealed
-            for attachment in self._attachments:
-                await attachment.before_upload(outgoing)
+            for prepare in self._plugins.before_upload:
+                await prepare(outgoing)
             sealed = sealed or await self._seal(outgoing, delta)
             await self._send(outgoing, sealed, delta)
 
@@ -203,7 +203,7 @@ class Publisher:
     def _record(
         self, outgoing: Outgoing, delta: DeltaPayload, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
-        added = [*outgoing.fields, *(each.snapshot_fields(seconds) for each in self._attachments)]
+        added = [*outgoing.fields, *(fields(seconds) for fields in self._plugins.snapshot_fields)]
         return self._context.exchange.types.snapshot(
             learner=self._context.learner,
             round=outgoing.round,

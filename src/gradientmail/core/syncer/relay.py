@@ -1,12 +1,11 @@
 """Passes events and the run's state between the training thread and the mailbox's poller."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from gradientmail.core.learner.shared_state import NextPublish, SharedState
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.core.syncer.snapshot_buffers import SnapshotBuffers
@@ -26,11 +25,11 @@ class Relay:
         shared_state: SharedState,
         snapshot_buffers: SnapshotBuffers,
         publisher: Publisher,
-        attachments: Sequence[Attachment],
+        relays: Sequence[Callable[[], None]],
     ) -> None:
         self._context = context
         self._shared_state = shared_state
-        self._attachments = attachments
+        self._relays = relays
         self._snapshot_buffers = snapshot_buffers
         self._publisher = publisher
         self._update_shared_state(None)
@@ -95,8 +94,8 @@ class Relay:
         latest = poller.commit_log.latest
         if latest and (error := latest.refusal()):
             shared_state.fail(error)
-        for attachment in self._attachments:
-            attachment.relay()
+        for relay in self._relays:
+            relay()
         if shared_state.stands_by != poller.stands_by:
             shared_state.stands_by = poller.stands_by
             shared_state.notify_learner()

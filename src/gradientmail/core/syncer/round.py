@@ -109,13 +109,12 @@ async def close_round(
     # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
     rule = parts.plugins.update_rule(collector)
-    attachments = parts.plugins.attachments
     async with parts.outer_state.loading(number):
         yield Stage.COLLECT
         waited = await parts.waiter.collect(collector)
         if waited is None:
             return  # another node has committed the round, or this one stops
-        collector.participants = tuple(await rule.weigh(participants_of(collector, attachments)))
+        collector.participants = tuple(await rule.weigh(participants_of(collector, parts.plugins)))
         if not await parts.outer_state.is_loaded():
             return  # another node has committed the round
 
@@ -136,7 +135,7 @@ async def close_round(
     stored = await parts.commits.store(number, step)
 
     # 4. Record
-    ours = record_of(collected, step, stored, attachments)
+    ours = record_of(collected, step, stored, parts.plugins)
     if not await parts.identity.confirm(commit_log.history.get(number - 1)):
         return  # the run was deleted
     record = await context.poller.ending.commit(ours)

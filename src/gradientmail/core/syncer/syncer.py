@@ -98,8 +98,8 @@ class Syncer:
         self.aggregator.release()
         self._commits.release_before(layout.MAX_ROUND + 1)
         self._plugins.loader.release()
-        for attachment in self._plugins.attachments:
-            attachment.release()
+        for release in self._plugins.releases:
+            release()
         self.context.versions.clear()
 
 
@@ -129,18 +129,18 @@ class TrainingSyncer(Syncer):
             commits=self._commits,
             plugins=plugins,
         )
-        relay = Relay(context, shared_state, snapshot_buffers, publisher, plugins.attachments)
+        relay = Relay(context, shared_state, snapshot_buffers, publisher, plugins.relays)
         for part in (relay, publisher, self.fetcher):
             connection.tasks.start_endless(part.run())
-        for attachment in plugins.attachments:
-            attachment.start(connection.tasks)
+        for start in plugins.tasks:
+            start(connection.tasks)
 
     async def bring_newest(self) -> Exception | None:
         """Post the newest commits. Return the error of what is unreadable."""
         failed = await self.fetcher.bring_newest()
         try:
-            for attachment in self._plugins.attachments:
-                await attachment.bring_newest()
+            for download in self._plugins.last_downloads:
+                await download()
         except Exception as error:
             return failed or error
         return failed

@@ -1,21 +1,15 @@
 """Adds a round's times and samples to the ``Tally``, the totals that give the run's speedup."""
 
-from typing import override
-
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.diagnostics.fields import TalliedRound, TalliedSnapshot
 from gradientmail.features.diagnostics.tally import Tally, stored_amount
 from gradientmail.features.job.fields import JobParticipant
 
 
-class TallyAttachment(Attachment):
-    """Writes the time, and the run's totals, into each round's record."""
-
-    @override
-    def round_fields(self, collector: Collector) -> Fields:
-        return {"closed_at": collector.context.clock.wall(), "tally": tally_after(collector)}
+def tally_fields(collector: Collector) -> Fields:
+    """Return the time, and the run's totals, for a round's record."""
+    return {"closed_at": collector.context.clock.wall(), "tally": tally_after(collector)}
 
 
 def tally_after(collector: Collector) -> Tally | None:

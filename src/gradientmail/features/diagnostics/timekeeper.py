@@ -1,16 +1,13 @@
 """Accounts for a node's time in each snapshot's ``Timesheet``, to estimate the run's speedup."""
 
-from typing import override
-
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing, SharedState
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.diagnostics.tally import Timesheet, stored_amount
 from gradientmail.features.timing.loop_load import LoopCosts
 
 
-class Timekeeper(Attachment):
+class Timekeeper:
     """Divides a node's time into training steps, waits for the run, and the script's own pauses.
 
     Each snapshot reports the result as its ``Timesheet``. Used on the background thread.
@@ -42,8 +39,8 @@ class Timekeeper(Attachment):
         self.timesheet = Timesheet(self._since, speed=0.0, pauses=0.0, waited=0.0)
         """The timesheet for the latest snapshot."""
 
-    @override
-    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+    def snapshot_fields(self, _upload_seconds: float | None) -> Fields:
+        """Return the timesheet, for the snapshot's record."""
         return {"timesheet": self.timesheet}
 
     def note_snapshot(self, outgoing: Outgoing) -> None:

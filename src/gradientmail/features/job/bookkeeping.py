@@ -7,7 +7,6 @@ from typing import override
 from gradientmail.core.exchange.records import Fields, SnapshotRecord
 from gradientmail.core.learner.hooks import LearnerListener, Loaded, Taken
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.job.fields import JobSnapshot, LoopState
 from gradientmail.features.job.holdings import Holding
 from gradientmail.features.job.run_end import ending_of
@@ -47,22 +46,20 @@ class LedgerListener(LearnerListener):
         return job.counts.trail.by_count and bool(job.length.ledger.goals) and not sent
 
 
-class LedgerAttachment(Attachment):
-    """Writes each round's entry of the ledger, in the same record that commits its weights."""
+def ledger_participant_fields(collector: Collector, snapshot: SnapshotRecord) -> Fields:
+    """Return what a snapshot adds to the ledger, and the state of its node's loop."""
+    snapshot = JobSnapshot.of(snapshot)
+    return {
+        "loop": snapshot.loop,
+        "counter": snapshot.counter,
+        "adds": _addition_of(snapshot).samples,
+        "is_paced": len(ending_of(collector.context.poller).ledger.goals) > 1,
+    }
 
-    @override
-    def participant_fields(self, collector: Collector, snapshot: SnapshotRecord) -> Fields:
-        snapshot = JobSnapshot.of(snapshot)
-        return {
-            "loop": snapshot.loop,
-            "counter": snapshot.counter,
-            "adds": _addition_of(snapshot).samples,
-            "is_paced": len(ending_of(collector.context.poller).ledger.goals) > 1,
-        }
 
-    @override
-    def round_fields(self, collector: Collector) -> Fields:
-        return {"samples": samples_after(collector), "holds": _holding_after(collector)}
+def ledger_fields(collector: Collector) -> Fields:
+    """Return the round's entry of the ledger, for the record that commits its weights."""
+    return {"samples": samples_after(collector), "holds": _holding_after(collector)}
 
 
 def samples_after(collector: Collector) -> int:

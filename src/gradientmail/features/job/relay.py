@@ -1,18 +1,15 @@
 """Tells the training thread what polling has found about the job's end and the other nodes."""
 
-from typing import override
-
 from gradientmail.arithmetic.numpy.compiler import COMPILER
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.events import StopRequested, TakenOut
 from gradientmail.features.job.fields import JobParticipant, LoopState
 from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.job.state import JobState
 
 
-class JobRelay(Attachment):
+class JobRelay:
     """Copies the poller's view into the ``JobState``, and reports requests to stop."""
 
     def __init__(self, context: Context, job: JobState) -> None:
@@ -22,8 +19,8 @@ class JobRelay(Attachment):
         self._loops: dict[str, LoopState] = {}
         self._loops_read_to = -1
 
-    @override
     def relay(self) -> None:
+        """Update the ``JobState``, and wake the training thread if the loop should end."""
         context = self._context
         job = self._job
         ending = self._ending

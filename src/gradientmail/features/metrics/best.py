@@ -13,12 +13,10 @@ evaluation ends, the run keeps the nearest remaining one.
 
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import override
 
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.features.metrics.fields import Best, BestRound, MetricsSnapshot
 
@@ -94,15 +92,13 @@ def best_round(record: RoundRecord) -> int:
     return best.round if best else -1
 
 
-class BestChoice(Attachment):
-    """Copies each node's metrics into the round's record, and names the run's best model."""
+def metrics_fields(_collector: Collector, snapshot: SnapshotRecord) -> Fields:
+    """Return a snapshot's metrics, for its entry in the round's record."""
+    return {"metrics": MetricsSnapshot.of(snapshot).metrics}
 
-    @override
-    def participant_fields(self, collector: Collector, snapshot: SnapshotRecord) -> Fields:
-        return {"metrics": MetricsSnapshot.of(snapshot).metrics}
 
-    @override
-    def round_fields(self, collector: Collector) -> Fields:
-        offers = (MetricsSnapshot.of(each).best for _, each in sorted(collector.accepted.items()))
-        run = ConfiguredRun.of(collector.context.run)
-        return {"best": best_after(run, collector.previous, filter(None, offers))}
+def best_fields(collector: Collector) -> Fields:
+    """Choose the run's best model among the snapshots' offers, for the round's record."""
+    offers = (MetricsSnapshot.of(each).best for _, each in sorted(collector.accepted.items()))
+    run = ConfiguredRun.of(collector.context.run)
+    return {"best": best_after(run, collector.previous, filter(None, offers))}

@@ -8,13 +8,12 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import override
 
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment, joined
+from gradientmail.core.syncer.plugins import joined
 from gradientmail.core.syncer.tasks import Tasks
 from gradientmail.errors import GradientMailError
 from gradientmail.events import BestMetricChosen, TaskFailed
@@ -34,7 +33,7 @@ The pause is ``PAUSE_SHARE`` of the node's time in the run, up to this many seco
 """
 
 
-class EvaluationWriter(Attachment):
+class EvaluationWriter:
     """Queues a node's evaluation results, and writes them to the mailbox in batches.
 
     It also remembers the node's best result, as a candidate for the run's best model. Used on the
@@ -58,12 +57,11 @@ class EvaluationWriter(Attachment):
         self._metrics: Metrics = ()
         """Those of the snapshot that is being published, in the order of the script."""
 
-    @override
     def start(self, tasks: Tasks) -> None:
+        """Start the task that writes the batches."""
         tasks.start_finite(self._write())
 
-    @override
-    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+    def snapshot_fields(self, _upload_seconds: float | None) -> Fields:
         """Offer this node's best evaluation, if it beats the run's."""
         latest = self._context.poller.commit_log.latest
         known = best_of(latest)

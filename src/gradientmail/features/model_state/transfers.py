@@ -9,14 +9,12 @@ import math
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import override
 
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Fields, Manifest
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.core.learner.shared_state import Outgoing, SharedState
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.core.syncer.tasks import Tasks
 from gradientmail.errors import PayloadCorrupt
@@ -38,7 +36,7 @@ AFTER_SIGNAL_SECONDS = 5.0
 """After a signal it waits this long at most, or for a quarter of the ``stop_timeout``."""
 
 
-class StateTransfers(Attachment):
+class StateTransfers:
     """Moves the model's state between a ``StateQueue`` and the mailbox, in the background."""
 
     def __init__(self, context: Context, shared_state: SharedState, queue: StateQueue) -> None:
@@ -56,14 +54,13 @@ class StateTransfers(Attachment):
         self._attempted = Signal()
         self._downloading = asyncio.Lock()
 
-    @override
     def start(self, tasks: Tasks) -> None:
-        if not self._queue.is_local:
-            tasks.start_endless(self._upload())
-            tasks.start_endless(self._download())
+        """Start the uploads and the downloads."""
+        tasks.start_endless(self._upload())
+        tasks.start_endless(self._download())
 
-    @override
-    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+    def snapshot_fields(self, _upload_seconds: float | None) -> Fields:
+        """Offer this node's last stored copy, or report that the mailbox has refused it."""
         return {"state": self._own.record if self._own else None, "lacks_state": self._is_refused()}
 
     async def _upload(self) -> None:
@@ -158,8 +155,6 @@ class StateTransfers(Attachment):
         """Pass the newest version to the learner. Raises ``PayloadCorrupt`` if it is damaged."""
         context = self._context
         shared_state = self._shared_state
-        if self._queue.is_local:
-            return
         async with self._downloading:
             manifest = context.run.manifest
             known = self._queue.newest

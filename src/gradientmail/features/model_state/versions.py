@@ -1,13 +1,11 @@
 """Chooses each round's version of the model's state, and deletes those that no kept round names."""
 
 from collections.abc import Collection, Iterable
-from typing import override
 
 from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
 from gradientmail.core.run import Run
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.core.syncer.retention import Retention
 from gradientmail.features.model_state.fields import (
     StateManifest,
@@ -19,14 +17,14 @@ from gradientmail.features.model_state.keys import BLOBS_STATES, parse_state_key
 from gradientmail.features.model_state.stored_state import newest_state, state_after
 
 
-class StateChoice(Attachment):
+class StateChoice:
     """The aggregator's part in sharing the model's state."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
-    @override
     def round_fields(self, collector: Collector) -> Fields:
+        """Choose the version that the round's record names, among the merged snapshots' offers."""
         context = self._context
         parts = (part for part in collector.participants if part.merged_share)
         merged = [StateSnapshot.of(collector.accepted[part.learner]) for part in parts]
@@ -35,7 +33,6 @@ class StateChoice(Attachment):
         source = state.learner if state and state != old else None
         return {"state": state, "lacks_state": _lacks_state(collector.previous, merged, source)}
 
-    @override
     async def clean(
         self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
     ) -> None:

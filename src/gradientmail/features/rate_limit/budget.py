@@ -7,10 +7,8 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import override
 
 from gradientmail.core.learner.shared_state import Outgoing
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.events import Callback, QuotaFound
 from gradientmail.features.rate_limit.allowance import Allowance, OwnCount, StoresCount
 from gradientmail.mailbox.quota import Quota
@@ -28,7 +26,7 @@ FEWEST_ROUNDS = 6
 
 
 @dataclass(slots=True, eq=False)
-class RequestState(Attachment):
+class RequestState:
     """What the rest of a node shares with its budget. Either thread may use it."""
 
     is_training: bool = False
@@ -45,8 +43,8 @@ class RequestState(Attachment):
         """Whether a user waits for the node's requests, so that they are not spread out."""
         return self.is_flushing or not self.is_training
 
-    @override
     def note_snapshot(self, outgoing: Outgoing) -> None:
+        """Note whether the node flushes, as its newest snapshot shows."""
         self.is_flushing = outgoing.final
 
 

@@ -13,7 +13,6 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
 from gradientmail.core.syncer.aggregation.pacing import Pacing, RoundTiming
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.job.fields import JobManifest, JobRound
 from gradientmail.features.timing.controller import PeriodController
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
@@ -34,7 +33,7 @@ def own_capacity(context: Context) -> Capacity:
     )
 
 
-class SpeedReport(Attachment):
+class SpeedReport:
     """Adds to each snapshot what the aggregator needs to choose the sync interval."""
 
     def __init__(
@@ -45,12 +44,12 @@ class SpeedReport(Attachment):
         self._costs = costs
         self._is_billed = is_billed
 
-    @override
-    def note_snapshot(self, outgoing: Outgoing) -> None:
+    def note_snapshot(self, _outgoing: Outgoing) -> None:
+        """Begin to measure the background's work on another snapshot."""
         self._costs.began_snapshot(len(self._context.run.fragments))
 
-    @override
     def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+        """Return this node's bandwidths and, if they can lengthen the sync interval, its costs."""
         context = self._context
         speeds = {
             "upload_seconds": upload_seconds,

@@ -85,7 +85,7 @@ class Cleaner:
             context.poller.snapshots.were_late = False
             await self._clean_thoroughly(round_number)
         else:
-            await self._clean_attachments(
+            await self._clean_for_plugins(
                 self._retention(round_number), collected.collector.accepted.values()
             )
         if beats := context.poller.roster.silent_beats():
@@ -126,14 +126,14 @@ class Cleaner:
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))
-        await self._clean_attachments(retention, None)
+        await self._clean_for_plugins(retention, None)
         self._listed = round_number
 
     def _retention(self, last: int) -> Retention:
         return self._plugins.retention(self._context.run, last, self._context.record)
 
-    async def _clean_attachments(
+    async def _clean_for_plugins(
         self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
     ) -> None:
-        for attachment in self._plugins.attachments:
-            await attachment.clean(retention, snapshots)
+        for clean in self._plugins.cleanups:
+            await clean(retention, snapshots)

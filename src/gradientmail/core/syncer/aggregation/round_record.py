@@ -1,6 +1,5 @@
 """Builds a round's record: what was merged, what was stored, and what the features add."""
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from gradientmail.core.algorithm.merge import contribution_weight
@@ -9,7 +8,7 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.pacing import RoundTiming
 from gradientmail.core.syncer.aggregation.quorum import Waited
 from gradientmail.core.syncer.commits import ComputedStep, StoredStep
-from gradientmail.core.syncer.plugins import Attachment, joined
+from gradientmail.core.syncer.plugins import Plugins, joined
 from gradientmail.events import Contribution, ParametersOutOfRange, RoundCommitted
 
 MOST_REJECTED = 10_000
@@ -25,7 +24,7 @@ class CollectedRound(NamedTuple):
     timing: RoundTiming
 
 
-def participants_of(collector: Collector, attachments: Sequence[Attachment]) -> list[Participant]:
+def participants_of(collector: Collector, plugins: Plugins) -> list[Participant]:
     """Return the entries of the accepted snapshots for the round's record, sorted by learner."""
     return [
         collector.context.exchange.types.participant(
@@ -35,17 +34,14 @@ def participants_of(collector: Collector, attachments: Sequence[Attachment]) -> 
             tokens=snapshot.tokens,
             weight=contribution_weight(snapshot.tokens, snapshot.steps),
             final=snapshot.final,
-            **joined(each.participant_fields(collector, snapshot) for each in attachments),
+            **joined(fields(collector, snapshot) for fields in plugins.participant_fields),
         )
         for learner, snapshot in sorted(collector.accepted.items())
     ]
 
 
 def record_of(
-    collected: CollectedRound,
-    step: ComputedStep,
-    stored: StoredStep,
-    attachments: Sequence[Attachment],
+    collected: CollectedRound, step: ComputedStep, stored: StoredStep, plugins: Plugins
 ) -> RoundRecord:
     """Build the record that commits a stored outer step. Warns if a tensor was clamped."""
     collector, _, waited, timing = collected
@@ -68,7 +64,7 @@ def record_of(
         estimates=context.measurements.estimates(timing.step_seconds, waited.quorum_seconds),
         run=context.exchange.run_id,
         **joined([timing.fields, step.fields, stored.fields]),
-        **joined(each.round_fields(collector) for each in attachments),
+        **joined(fields(collector) for fields in plugins.round_fields),
     )
 
 
