@@ -24,7 +24,7 @@ from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
 from gradientmail.backend.jax import JaxParameters
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 
 
 @pytest.mark.each_value
@@ -132,7 +132,7 @@ def test_queued_steps_do_not_count_as_the_cost_of_copies(monkeypatch):
     """The learner's clock counts the steps that the device has finished."""
     results = []
     monkeypatch.setitem(
-        Learner.__init__.__kwdefaults__, "now", lambda: sum(x.is_ready() for x in results)
+        ExtendedLearner.__init__.__kwdefaults__, "now", lambda: sum(x.is_ready() for x in results)
     )
     step = jax.jit(lambda x: jax.lax.fori_loop(0, 20, lambda _, x: jnp.tanh(x @ x), x))
     tree = gm.Tree(jnp.ones((256, 256)))

@@ -45,7 +45,7 @@ from gradientmail.features.metrics import best
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.records import Exchange, ExtendedRound, ExtendedSnapshot
 from gradientmail.node.run import ExtendedRun
 from gradientmail.node.running_node import RunningNode
@@ -402,10 +402,10 @@ def makes_the_delta_of_a_snapshot_again(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def stays_where_it_is_when_it_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    def settle(self: Learner) -> None:
+    def settle(self: ExtendedLearner) -> None:
         """Keep the local parameters."""
 
-    monkeypatch.setattr(Learner, "settle", settle)
+    monkeypatch.setattr(ExtendedLearner, "settle", settle)
 
 
 def blocks_restarts(monkeypatch: pytest.MonkeyPatch) -> None:

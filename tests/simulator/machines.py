@@ -25,8 +25,8 @@ from unittest.mock import patch
 
 from tests.simulator.virtual_time import SPIN_LIMIT, TimeLimitReached, VirtualTimeError
 
-from gradientmail.node.learner import Learner
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.learner import ExtendedLearner
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils import process_marks
 from gradientmail.utils.clock import inline
 from gradientmail.utils.loop_thread import LoopThread
@@ -372,7 +372,7 @@ def _either(real, simulated, *, needs_script=False):
 def _simulated():
     """Replace the clocks, waits and sources of randomness, until the returned stack is closed."""
     real_seed = random.Random.seed
-    real_init = SharedState.__init__
+    real_init = ExtendedSharedState.__init__
 
     def now():
         return _here.world.now
@@ -399,7 +399,7 @@ def _simulated():
         each for name, each in sys.modules.copy().items() if name.startswith("gradientmail.")
     ]
     stack = ExitStack()
-    for names in (vars(time), Learner.__init__.__kwdefaults__, *map(vars, modules)):
+    for names in (vars(time), ExtendedLearner.__init__.__kwdefaults__, *map(vars, modules)):
         for name in [name for name, value in names.items() if id(value) in by_id]:
             stack.callback(names.__setitem__, name, names[name])
             names[name] = by_id[id(names[name])]
@@ -409,7 +409,7 @@ def _simulated():
     for patcher in (
         patch.multiple(LoopThread, **methods),
         patch.object(queue, "SimpleQueue", _Queue),
-        patch.object(SharedState, "__init__", init_shared_state),
+        patch.object(ExtendedSharedState, "__init__", init_shared_state),
         patch.object(threading.Condition, "wait", wait),
         patch.object(random.Random, "seed", _either(real_seed, seed)),
         patch.object(random, "_urandom", _either(random._urandom, random_bytes)),

@@ -34,10 +34,10 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding, bound
 from gradientmail.node.counting import Counting
 from gradientmail.node.joiner import Joiner, Request
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.running_node import RunningNode
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.session.main_worker import LEAVE_SECONDS
 from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
 
@@ -65,8 +65,8 @@ class Training:
     """The kind of optimizer, if ``change`` also applies the learner's ``momentum_power``."""
 
 
-class _NoticingSharedState(SharedState):
-    """A ``SharedState`` that also wakes the simulated training when the syncer has news for it.
+class _NoticingSharedState(ExtendedSharedState):
+    """A shared state that also wakes the simulated training when the syncer has news for it.
 
     The training runs as a task on the event loop, not as a thread, so it waits for ``noticed``.
     """
@@ -76,14 +76,14 @@ class _NoticingSharedState(SharedState):
 
     @override
     def notify_learner(self) -> None:
-        SharedState.notify_learner(self)
+        ExtendedSharedState.notify_learner(self)
         self.noticed.set()
 
     @override
     def post(self, outgoing: Outgoing) -> None:
         if self.posted is not None:
             self.posted(outgoing)
-        SharedState.post(self, outgoing)
+        ExtendedSharedState.post(self, outgoing)
 
 
 @dataclass(slots=True)
@@ -108,8 +108,8 @@ class SimulatedNode:
     """The seconds that the present call of ``step`` has taken. A backend may add to them."""
     life: RunningNode = field(init=False)
     node: TrainingSyncer = field(init=False)
-    shared_state: SharedState = field(init=False)
-    learner: Learner = field(init=False)
+    shared_state: ExtendedSharedState = field(init=False)
+    learner: ExtendedLearner = field(init=False)
     _connection: NodeConnection | None = None
     _news: Signal = field(default_factory=Signal)
     _stepped_at: float | None = None
@@ -136,7 +136,7 @@ class SimulatedNode:
         joiner = Joiner(self.mailbox, self.settings, backend, shared_state, executors, self._tell)
         self._connection = joiner.connection
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
-        learner = partial(Learner, now=self._now, cpu_time=lambda: 0.0, blocks=False)
+        learner = partial(ExtendedLearner, now=self._now, cpu_time=lambda: 0.0, blocks=False)
         counting = Counting(optimizer=self.training.optimizer)
         request = Request(binding, counting, make_learner=learner)
         self.life = await joiner.join_job(bound(backend, model, binding), self.algorithm, request)
@@ -144,7 +144,7 @@ class SimulatedNode:
         self.learner = self.life.learner
         # Its digits are in each snapshot, whose size decides how long an upload takes.
         self.shared_state.job.process = Random(self.seed).getrandbits(24)
-        self.learner.rates.factor.is_applied = self.training.scales_rate
+        self.learner.note_rate_applied(is_applied=self.training.scales_rate)
 
     def deal(self, source: GrantSource) -> GrantQueue:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""

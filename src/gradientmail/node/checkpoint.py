@@ -25,7 +25,7 @@ from gradientmail.core.run import Fragment, arrays_over
 from gradientmail.events import CheckpointOutdated, StateRestored
 from gradientmail.features.job.counts import SavedCounts
 from gradientmail.features.job.trail import Footprint
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.run import ExtendedRun
 from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
@@ -62,7 +62,7 @@ class Checkpoint:
     """
 
     run: ExtendedRun
-    learner: Learner
+    learner: ExtendedLearner
     anchors: list[Version]
     parameters: Parameters
     backend: Backend

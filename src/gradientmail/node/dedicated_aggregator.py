@@ -17,7 +17,7 @@ from gradientmail.node.attempt_guard import has_failed
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.run import read_run
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils.pool import Pool
 
 BEAT_SECONDS = 10.0
@@ -45,7 +45,7 @@ class DedicatedAggregator:
         self._begin()
 
     def _begin(self) -> None:
-        self._shared_state = SharedState(wake=lambda: None)
+        self._shared_state = ExtendedSharedState(wake=lambda: None)
         self._joiner = self._make_joiner(shared_state=self._shared_state, emit=self._note)
         self._syncer: Syncer | None = None
         self._missed = list[float]()

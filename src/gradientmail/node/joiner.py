@@ -52,7 +52,7 @@ from gradientmail.features.pausing.gate import Gate
 from gradientmail.features.rate_limit.budget import RequestBudget
 from gradientmail.features.rate_limit.paced_mailbox import PacedMailbox
 from gradientmail.features.scratch.budget import Budget
-from gradientmail.features.scratch.device_memory import MemoryOpener
+from gradientmail.features.scratch.device_memory import open_memory_later
 from gradientmail.features.scratch.folder import open_scratch
 from gradientmail.features.timing.costs import costs_of
 from gradientmail.mailbox.base import Mailbox
@@ -68,13 +68,13 @@ from gradientmail.node.failed_attempt import (
     remove_if_failed,
 )
 from gradientmail.node.forked_job import completed_draft
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.plugins import aggregator_plugins, training_plugins
 from gradientmail.node.records import Exchange, ExtendedManifest
 from gradientmail.node.run import ExtendedRun, matching_run
 from gradientmail.node.running_node import RunningNode
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
@@ -102,7 +102,7 @@ class Request(NamedTuple):
     gate: JobCheck | None = None
     close_other_sessions: Callable[[], object] = lambda: None
     """Closes the model's other sessions. It is called only once this one is sure to go on."""
-    make_learner: Callable[..., Learner] = Learner
+    make_learner: Callable[..., ExtendedLearner] = ExtendedLearner
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ class Joiner(core.Joiner):
         store: Mailbox,
         settings: ExtendedSettings,
         backend: Backend,
-        shared_state: SharedState,
+        shared_state: ExtendedSharedState,
         executors: Executors,
         emit: Callable[[Event], None],
     ) -> None:
@@ -150,7 +150,7 @@ class Joiner(core.Joiner):
         self.gate = Gate(self._guard)
         super().__init__(store, settings, backend, shared_state, executors, emit)
         self._settings: ExtendedSettings = settings
-        self._shared_state: SharedState = shared_state
+        self._shared_state: ExtendedSharedState = shared_state
         self._request = Request()
         self._wanted: DiLoCo | None = None
         self._existing: core_records.Manifest | None = None
@@ -510,7 +510,7 @@ class Joiner(core.Joiner):
             poll_interval=self._settings.shortest_poll,
         )
         if self._settings.stage_on_device:
-            learner.hooks.listeners.append(MemoryOpener(parameters))
+            open_memory_later(parameters, learner.before_act)
         checkpoint = Checkpoint(run, learner, shared_state.anchors, parameters, self._backend)
         return RunningNode(
             syncer,

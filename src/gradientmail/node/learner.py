@@ -8,8 +8,9 @@ from time import perf_counter, thread_time
 from typing import override
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.learner import learner as core
-from gradientmail.core.learner.hooks import Hooks, LearnerListener
+from gradientmail.core.learner.due import SnapshotTimer
+from gradientmail.core.learner.hooks import Hooks
+from gradientmail.core.learner.learner import Due, Learner
 from gradientmail.core.learner.loader import Loader
 from gradientmail.core.learner.shared_state import SnapshotBuffer
 from gradientmail.core.run import Fragment
@@ -25,7 +26,7 @@ from gradientmail.features.recipes.node_rates import RateListener
 from gradientmail.features.timing.loop_load import LoadListener
 from gradientmail.features.timing.timer import PeriodTimer
 from gradientmail.node.run import ExtendedRun
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 
 MOST_DISCARDS = 3
 """After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
@@ -37,14 +38,14 @@ SEED_BITS = 31
 """NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
 
 
-class Learner(core.Learner):
-    """The half of a node that runs inside ``step``. This class plugs the features into it."""
+class ExtendedLearner(Learner):
+    """A ``Learner`` with the features that the run's options turn on."""
 
     def __init__(
         self,
         parameters: Parameters,
         run: ExtendedRun,
-        shared_state: SharedState,
+        shared_state: ExtendedSharedState,
         *,
         name: str,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
@@ -54,41 +55,55 @@ class Learner(core.Learner):
         cpu_time: Callable[[], float] = thread_time,
         blocks: bool = True,
     ) -> None:
-        """The model must already hold the shared state's anchors."""
+        """The model must already hold the shared state's anchors.
+
+        With ``blocks=False``, ``step`` never blocks, and the caller waits while ``must_wait``.
+        """
         job = shared_state.job
         self._job = job
+        self._shared = shared_state
+        self._model = parameters
+        self._blocks = blocks
         self._queues_steps = type(parameters).finish_steps is not Parameters.finish_steps
         self.seed = secrets.randbits(SEED_BITS)
         self._keeps_seeds = False
         self.elders = Elders(job, name, len(run.fragments))
         self.metrics = MetricSums(parameters)
-        self.rates = RateListener(run, job)
+        self.rates = RateListener(run, job) if run.has_rate_factor else None
         self.model_state = ModelState(parameters, run, job, shared_state.model_state, name, now)
-        listeners: list[LearnerListener] = [
-            LoadListener(shared_state.costs, shared_state, now, cpu_time),
-            self.metrics,
-            RestartedAdapters(
-                parameters,
-                self.model_state,
-                self.elders,
-                is_creator=lambda: self._keeps_seeds,
-                emit=shared_state.emit,
-            ),
-            self.model_state,
-            LedgerListener(job, name),
-            self.rates,
-        ]
-        timer = PeriodTimer(run.timing, poll_interval, now)
-        hooks = Hooks(timer, self.metrics.copy, loader or Loader(), listeners=listeners)
-        super().__init__(
+        adapters = RestartedAdapters(
             parameters,
-            run,
-            shared_state,
-            name=name,
-            make_buffer=make_buffer,
-            hooks=hooks,
-            now=now,
-            blocks=blocks,
+            self.model_state,
+            self.elders,
+            is_creator=lambda: self._keeps_seeds,
+            emit=shared_state.emit,
+        )
+        self.before_act = [adapters.check]
+        """Each is called whenever a step is about to do more than count."""
+        load = LoadListener(shared_state.costs, shared_state, now, cpu_time)
+        ledger = LedgerListener(job, name)
+        hooks = Hooks(
+            SnapshotTimer(run.schedule),
+            self.metrics.copy,
+            loader or Loader(),
+            on_snapshot=[load.note_snapshot, self.metrics.note_snapshot, ledger.note_snapshot],
+            on_commit=[ledger.note_commit],
+            needs_snapshot=[ledger.needs_snapshot],
+        )
+        if not shared_state.model_state.is_local:
+            hooks.on_snapshot.append(self.model_state.note_snapshot)
+            hooks.on_repair.append(self.model_state.recover)
+            hooks.needs_snapshot.append(self.model_state.needs_snapshot)
+        if self.rates is not None:
+            hooks.on_snapshot.append(self.rates.note_snapshot)
+            hooks.on_commit.append(self.rates.note_commit)
+        if run.schedule.adaptive or run.schedule.warmup:
+            timer = PeriodTimer(run.timing, poll_interval, now)
+            hooks.timer = timer
+            hooks.on_snapshot.append(timer.note_snapshot)
+            hooks.on_commit.append(timer.note_commit)
+        super().__init__(
+            parameters, run, shared_state, name=name, make_buffer=make_buffer, hooks=hooks, now=now
         )
         self.counts: JobCounts = job.counts
         self.job_end = JobEnd(
@@ -101,25 +116,87 @@ class Learner(core.Learner):
             steps_after_stop=run.timing.steps_after_stop(),
             is_uploading=lambda: shared_state.model_state.is_storing,
         )
-        hooks.gate = self.job_end
+        hooks.earliest_step = self.job_end.first_step_for
 
     @override
-    def schedule_publish(self) -> None:
-        """While a commit is awaited, also act after every few steps.
+    def act(self) -> None:
+        if not self.counts.tokens:
+            raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
+        with self.using_model():
+            for prepare in tuple(self.before_act):  # a copy, since one may remove itself
+                prepare()
+            super().act()
+
+    # The job's end
+
+    @override
+    def take_snapshots(self, step_ended_at: float) -> None:
+        """Take none if the job has no work left for this node, which flushes instead."""
+        if not self.job_end.will_flush():
+            super().take_snapshots(step_ended_at)
+
+    @override
+    def wait_if_needed(self) -> None:
+        """Also wait while the job has no use for another step, and warn if it has ended."""
+        if self._blocks:
+            self._wait_while(self.must_wait)
+        self.job_end.overrun.check(self.counts.step)
+
+    def must_wait(self) -> bool:
+        """Whether the next step has to wait: for a commit, or until the job has work for it."""
+        return self.job_end.holds_back() or self.is_ahead()
+
+    def _wait_while(self, must_wait: Callable[[], bool]) -> None:
+        try:
+            while self.may_wait and must_wait():
+                self.await_news(self.job_end.delay)
+        except BaseException:  # such as Ctrl-C, after which a notebook may train on
+            self.job_end.stop_waiting()
+            raise
+
+    @override
+    def next_act(self, snapshot_at: float) -> Due:
+        """Also act when the job may end and, while a commit is awaited, after every few steps.
 
         Acting waits for the device. Otherwise a loop in JAX would queue dozens of steps meanwhile,
         and the commit could be loaded only after all of them.
         """
-        super().schedule_publish()
-        if self._queues_steps and math.isinf(self.snapshots.due_at()):
+        step = min(super().next_act(snapshot_at).step, self.job_end.overrun.warns_at)
+        if self._queues_steps and math.isinf(snapshot_at):
             seconds = self.step_time.seconds or math.inf
             queued = max(int(QUEUED_SECONDS / seconds), FEWEST_QUEUED)
-            self._act_at = min(self._act_at, self.counts.step + queued)
+            step = min(step, self.counts.step + queued)
+        return Due(step, self.job_end.due_tokens())
+
+    # The model's state, which follows its parameters
+
+    @override
+    def take_news(self) -> None:
+        super().take_news()
+        self.model_state.take_news()
+
+    @override
+    def settle(self) -> None:
+        super().settle()
+        self.model_state.settle()
+
+    @override
+    def release(self) -> None:
+        super().release()
+        if not self.is_using_model:
+            self.model_state.release()
+
+    # For the session
 
     def keep_seeds(self, seed: int) -> None:
         """Use this ``seed``, and leave the script's own random generators alone."""
         self.seed = seed
         self._keeps_seeds = True
+
+    def note_rate_applied(self, *, is_applied: bool) -> None:
+        """Note whether the training loop multiplies its learning rate by ``rate_factor``."""
+        if self.rates is not None:
+            self.rates.factor.is_applied = is_applied
 
     def await_end(self) -> bool:
         """Wait until the run holds all steps of a loop that has ended. Return if it lacks others.
@@ -129,7 +206,7 @@ class Learner(core.Learner):
         job_end = self.job_end
         job_end.note_own_end()
         with self.using_model():
-            self._parameters.finish_steps()
+            self._model.finish_steps()
             self._wait_while(partial(job_end.holds_back, is_done=True))
             self.schedule_publish()
         has_length = self._job.length.total is not None
@@ -138,7 +215,8 @@ class Learner(core.Learner):
 
     def run_state(self) -> RunState:
         """Return the current state of the run, as the training loop sees it."""
-        shared_state = self._shared_state
+        shared_state = self._shared
+        rates = self.rates
         return RunState(
             rounds_seen=shared_state.rounds_seen,
             live=max(shared_state.live, 1),
@@ -147,9 +225,9 @@ class Learner(core.Learner):
             signal=shared_state.signal,
             progress=self._job.progress(),
             seed=self.seed,
-            rate_factor=self.rates.factor.at(self.counts.step),
+            rate_factor=rates.factor.at(self.counts.step) if rates else 1.0,
             loops=self._job.loops,
-            momentum_power=self.rates.factor.momentum_power,
+            momentum_power=rates.factor.momentum_power if rates else 1.0,
             keeps_seeds=self._keeps_seeds,
             scale=self._job.length.ledger.scale,
             is_newcomer=not self._keeps_seeds and bool(self.elders.present()),
@@ -163,7 +241,7 @@ class Learner(core.Learner):
         that round, the stored snapshot is used.
         """
         self.snapshots.published_at = published_at
-        self._act_at = 0
+        self._shared.news = True  # so that the first step acts
         self.counts.resume(step, rows)
         self._job.length.resume()
 
@@ -175,11 +253,11 @@ class Learner(core.Learner):
     def publish_ahead(self) -> None:
         """Flush without leaving, since no more steps may follow. Repeat it as commits arrive."""
         snapshots = self.snapshots
-        with self.using_model(), self._shared_state.copying():
+        with self.using_model(), self._shared.copying():
             try:
                 snapshots.is_flushing = True
                 self.take_news()
-                while snapshots.can_take(self._schedule.fragments):
+                while snapshots.can_take(len(self.counts.fragments)):
                     snapshots.take(final=False)
             finally:
                 snapshots.is_flushing = False
@@ -192,19 +270,20 @@ class Learner(core.Learner):
 
         If news merely moves the step at which the next round is due, this method handles it itself.
         """
-        shared_state = self._shared_state
+        shared_state = self._shared
         if shared_state.news:
-            self._take_notice()
+            self.clear_news()
             has_work = (
                 shared_state.arrivals or shared_state.repairs or shared_state.failure is not None
             )
-            if has_work or any(listener.has_news() for listener in self.hooks.listeners):
+            if has_work or self.model_state.has_news():
                 shared_state.news = True
                 return True
-            self.hooks.gate.check()
+            self.job_end.overrun.check(self.counts.step)
             self.schedule_publish()
-        is_gated = self.counts.tokens >= self._act_at_tokens or self.hooks.gate.is_closed()
-        return self.counts.step >= self._act_at or is_gated
+        due = self.acts_at
+        is_due = self.counts.step >= due.step or self.counts.tokens >= due.tokens
+        return is_due or self.job_end.is_closed()
 
     def add_samples(self, samples: int) -> None:
         """Add the samples that other ranks had in the steps counted so far."""
@@ -212,4 +291,4 @@ class Learner(core.Learner):
 
     def steps_to_count(self) -> float:
         """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
-        return max(self._act_at - self.counts.step, 1)
+        return max(self.acts_at.step - self.counts.step, 1)

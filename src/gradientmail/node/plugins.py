@@ -4,6 +4,8 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.algorithm.run import format_fields
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.features.carry.loader import Carry, carries
@@ -12,7 +14,7 @@ from gradientmail.features.diagnostics.timekeeper import Timekeeper
 from gradientmail.features.history.retention import KeptVersions
 from gradientmail.features.incremental.commits import ThinCommits
 from gradientmail.features.incremental.storage import ThinStorage
-from gradientmail.features.job.bookkeeping import ledger_fields, ledger_participant_fields
+from gradientmail.features.job.bookkeeping import is_paced, ledger_fields, ledger_participant_fields
 from gradientmail.features.job.relay import JobRelay
 from gradientmail.features.metrics.best import best_fields, best_round, metrics_fields
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
@@ -23,11 +25,11 @@ from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport
 from gradientmail.features.timing.prefetch import PrefetchingCommits
 from gradientmail.node.run import ExtendedRun
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 
 
 def aggregator_plugins(
-    context: Context, settings: ExtendedSettings, shared_state: SharedState
+    context: Context, settings: ExtendedSettings, shared_state: ExtendedSharedState
 ) -> Plugins:
     """Return what any node needs to close the rounds of its run."""
     run = ExtendedRun.of(context.run)
@@ -39,7 +41,7 @@ def aggregator_plugins(
         participant_fields=(ledger_participant_fields, metrics_fields),
         round_fields=(ledger_fields, states.round_fields, best_fields, tally_fields, format_fields),
         cleanups=(states.clean,),
-        update_rule=RecipeRule,
+        update_rule=_plain_rule if run.is_plain else RecipeRule,
         pacing=partial(
             MeasuredPacing,
             policy=run.timing,
@@ -51,10 +53,15 @@ def aggregator_plugins(
     )
 
 
+def _plain_rule(collector: Collector) -> UpdateRule:
+    """Return the published rule, unless the job turns out to have data sets that weigh the same."""
+    return RecipeRule(collector) if is_paced(collector) else UpdateRule(collector)
+
+
 def training_plugins(
     context: Context,
     settings: ExtendedSettings,
-    shared_state: SharedState,
+    shared_state: ExtendedSharedState,
     evaluations: EvaluationWriter,
     began_at: float,
 ) -> Plugins:

@@ -19,8 +19,8 @@ from gradientmail.features.job.outcome import Holdings, Outcome, outcome_of
 from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.node.checkpoint import Checkpoint
-from gradientmail.node.learner import Learner
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.learner import ExtendedLearner
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils.clock import inline
 
 AFTER_SIGNAL_SECONDS = 20.0
@@ -35,16 +35,16 @@ class RunningNode(core.RunningNode):
     def __init__(
         self,
         syncer: TrainingSyncer,
-        learner: Learner,
-        shared_state: SharedState,
+        learner: ExtendedLearner,
+        shared_state: ExtendedSharedState,
         executors: Executors,
         *,
         checkpoint: Checkpoint,
         evaluations: EvaluationWriter,
     ) -> None:
         super().__init__(syncer, learner, shared_state, executors)
-        self.learner: Learner = learner
-        self.shared_state: SharedState = shared_state
+        self.learner: ExtendedLearner = learner
+        self.shared_state: ExtendedSharedState = shared_state
         self.job = shared_state.job
         self.run = checkpoint.run
         self.checkpoint = checkpoint

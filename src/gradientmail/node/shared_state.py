@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import override
 
-from gradientmail.core.learner import shared_state as core
+from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.events import Event
 from gradientmail.features.job.state import JobState
 from gradientmail.features.model_state.stored_state import StateQueue
@@ -12,8 +12,8 @@ from gradientmail.features.rate_limit.budget import RequestState
 from gradientmail.features.timing.loop_load import LoopCosts
 
 
-class SharedState(core.SharedState):
-    """The queues and flags through which a node's training thread and background thread talk."""
+class ExtendedSharedState(SharedState):
+    """A ``SharedState`` that also holds what the two halves of each feature share."""
 
     def __init__(
         self, wake: Callable[[], None], emit_here: Callable[[Event], object] | None = None

@@ -51,11 +51,11 @@ from gradientmail.node.arguments import (
 )
 from gradientmail.node.failed_attempt import CHECKPOINTED
 from gradientmail.node.joiner import Joiner, Request
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.rescue import Rescue
 from gradientmail.node.seeds import claim_seed, seed_of_creator
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.node.states import CLOSED
 from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
@@ -179,7 +179,7 @@ class MainWorker(Worker):
             SkippedSteps(arguments.model),
             self._replica_check(),
         )
-        node.learner.hooks.listeners.append(StepReporter(node.job.counts, self.note_batches))
+        node.learner.before_act.append(StepReporter(node.job.counts, self.note_batches).note_act)
         settings = node.syncer.settings
         manifest = run.manifest
         found_ended = self.run_state.is_finished or self._admission.has_stopped_early
@@ -249,7 +249,9 @@ class MainWorker(Worker):
                 merged_steps=lambda: self.shared_state.job.counts.merged(),  # noqa: PLW0108
                 give_up=lambda: self.shared_state.fail(self._fail(Outcome.DIVERGED)),
             )
-        shared_state = SharedState(lambda: thread.notify(self.syncer.context.woken.set), emit_here)
+        shared_state = ExtendedSharedState(
+            lambda: thread.notify(self.syncer.context.woken.set), emit_here
+        )
         self.thread = thread
         self.shared_state = shared_state
         thread.gives_way = lambda: shared_state.is_copying
@@ -273,7 +275,7 @@ class MainWorker(Worker):
         return True
 
     @property
-    def learner(self) -> Learner:
+    def learner(self) -> ExtendedLearner:
         """The part of the node that runs on the training thread."""
         return self._node.learner
 
@@ -398,7 +400,7 @@ class MainWorker(Worker):
 
     def note_rate_applied(self, *, is_applied: bool = True) -> None:
         """Set whether each snapshot reports the ``rate_factor``."""
-        self.learner.rates.factor.is_applied = is_applied
+        self.learner.note_rate_applied(is_applied=is_applied)
 
     def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal."""

@@ -15,10 +15,10 @@ from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.shared_state import Arrival, SnapshotBuffer, Version
 from gradientmail.core.run import arrays_over
 from gradientmail.features.job.ledger import JobLedger
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.records import ExtendedManifest, ExtendedParticipant
 from gradientmail.node.run import read_run
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils.buffers import BufferPool
 
 
@@ -34,7 +34,7 @@ class Bench:
         self.fragments = cut_into_fragments(self.parameters.schema, algorithm)
         self.schedule = Schedule(algorithm.sync_every, len(self.fragments))
         self.woken = 0
-        self.shared_state = SharedState(wake=self._wake)
+        self.shared_state = ExtendedSharedState(wake=self._wake)
         self.now = 0.0
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
         self.shared_state.begin(anchors)
@@ -47,7 +47,7 @@ class Bench:
             created_by="me",
         )
         self.run = read_run(manifest)
-        self.learner = Learner(
+        self.learner = ExtendedLearner(
             self.parameters,
             self.run,
             self.shared_state,

@@ -5,7 +5,7 @@ from tests.core.learner.bench import Bench
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Aligned
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 
 
 class Waits:
@@ -14,10 +14,10 @@ class Waits:
     def __init__(self, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
         self.bench = bench
         self.at: list[int] = []
-        monkeypatch.setattr(SharedState, "wait", self.wait)
+        monkeypatch.setattr(ExtendedSharedState, "wait", self.wait)
 
     def wait(self, seconds: float) -> bool:
-        """What ``SharedState.wait`` does, with the next round's commit coming meanwhile."""
+        """What ``ExtendedSharedState.wait`` does, with the next round's commit coming meanwhile."""
         assert seconds > 0
         self.at.append(self.bench.learner.counts.step)
         self.bench.now += 10.0

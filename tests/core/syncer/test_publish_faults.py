@@ -14,7 +14,7 @@ from gradientmail import events
 from gradientmail.core.exchange import compression
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer import deltas
-from gradientmail.node.shared_state import SharedState
+from gradientmail.node.shared_state import ExtendedSharedState
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -104,10 +104,10 @@ def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C right after it was posted, and then its delta fails halfway."""
-    post = SharedState.post
+    post = ExtendedSharedState.post
     interrupted = list[int]()
 
-    def posting(shared_state: SharedState, outgoing: Outgoing) -> None:
+    def posting(shared_state: ExtendedSharedState, outgoing: Outgoing) -> None:
         post(shared_state, outgoing)
         in_step = any(frame.name == "act" for frame in traceback.extract_stack())
         if in_step and outgoing.round not in interrupted:
@@ -116,7 +116,7 @@ def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
 
     failing = failing_once(deltas._subtract_and_measure, turn)
     monkeypatch.setattr(deltas, "_subtract_and_measure", failing)
-    monkeypatch.setattr(SharedState, "post", posting)
+    monkeypatch.setattr(ExtendedSharedState, "post", posting)
     algorithm = replace(ALGORITHM, flush_on_close=True)
     heard = list[events.Event]()
     _, values, failed = train(algorithm=algorithm, steps=7, heard=heard)

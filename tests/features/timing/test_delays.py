@@ -19,13 +19,14 @@ def test_rounds_return_to_the_plan_after_a_delay():
     schedule = FlexibleSchedule(sync_every=16, fragments=4, warmup=0, adaptive=True, is_open=True)
     now = 0.0
     timer = PeriodTimer(AdaptivePolicy(schedule, FOUR, (1, 1, 1, 1)), 0.1, lambda: now)
-    timer.aligned(SimpleNamespace(period=Period(even=0.0, sized=40.0, wait=0.0)), delay=None)
+    record = SimpleNamespace(period=Period(even=0.0, sized=40.0, wait=0.0))
+    timer.note_commit(SimpleNamespace(record=record, delay=None))
     times = []
     for number in range(8):
         while timer.gap(number, 0, STEP) > 1:
             now += STEP
         now += 6 if number == 1 else 0
-        timer.published(number, STEP)
+        timer.note_snapshot(SimpleNamespace(round=number, began=now, step_seconds=STEP))
         times.append(now)
     assert times == pytest.approx([10, 26, 34, 42, 50, 60, 70, 80], abs=0.1)
 

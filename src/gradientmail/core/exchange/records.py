@@ -362,6 +362,8 @@ class RoundRecord(Record):
     estimates: Annotated[Estimates, annotated(Estimates)]
     run: _RunId = ""
     """The manifest's ``run_id``; empty if the published implementation wrote the record."""
+    without_momentum: Annotated[bool, boolean] = False
+    """Whether the outer state was lost, so that this step began from the parameters alone."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

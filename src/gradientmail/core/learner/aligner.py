@@ -45,7 +45,6 @@ class Aligner:
         counts = self._counts
         record = arrival.record
         fragment = record.fragment
-        self._snapshots.note_commit(record)
         own_part = record.part_of(self._name)
         taken = (own_part.steps, own_part.tokens) if own_part else (0, 0)
         merged = arrival.merged + (own_part.merged_steps if own_part else 0)
@@ -62,8 +61,10 @@ class Aligner:
         # A commit that was retried arrives after newer ones.
         shared_state.rounds_seen = max(shared_state.rounds_seen, record.round)
         is_dropped = own_part is not None and not own_part.merged_share
-        for listener in self._hooks.listeners:
-            listener.note_commit(Loaded(record, merged, later, is_dropped or kept.is_lost))
+        delay = self._snapshots.steps_since(record.round)
+        loaded = Loaded(record, delay, merged, later, is_lost=is_dropped or kept.is_lost)
+        for note_commit in self._hooks.on_commit:
+            note_commit(loaded)
         event = Aligned(
             round=record.round,
             fragment=fragment,
@@ -94,15 +95,14 @@ class Aligner:
         for fragment, version in enumerate(anchors):
             if spoiled & self._run.tensors_of(version.arrays):
                 self._parameters.apply(self._parameters.stage(version.arrays))
-                anchors[fragment] = replace(
-                    version
-                )  # a new object, so that no older snapshot has it
+                # A new object, so that no older snapshot has it.
+                anchors[fragment] = replace(version)
                 restored.append(fragment)
         self._counts.discard(restored)
         self._snapshots.take_back(repair)
         if spoiled:
-            for listener in self._hooks.listeners:
-                listener.recover()
+            for note_repair in self._hooks.on_repair:
+                note_repair()
             # Report at once: the user must reset NaN optimizer state before the next step.
             tensors = tuple(sorted(spoiled))
             this_repair = self._shared_state.rounds_seen, tensors

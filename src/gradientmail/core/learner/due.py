@@ -4,7 +4,6 @@ import math
 from dataclasses import dataclass
 
 from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.core.exchange.records import RoundRecord
 
 NEVER = math.inf
 
@@ -33,24 +32,18 @@ def publishable(last_published: int, rounds_seen: int, in_flight: int) -> int | 
 
 
 class SnapshotTimer:
-    """Spaces a node's snapshots. By default the ``Schedule`` alone does, so nothing is timed."""
+    """Says how many steps a node leaves between two snapshots. By default, the schedule's."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
 
-    def published(self, round_number: int, step_seconds: float) -> None:
-        """Note that the snapshot for a round was taken."""
-
-    def aligned(self, record: RoundRecord, delay: int | None) -> None:
-        """Note a commit that came ``delay`` steps after its snapshot; None without a snapshot."""
+    def gap(self, round_number: int, steps: int, step_seconds: float) -> int:  # noqa: ARG002
+        """Return the steps from the last snapshot to this round's; ``steps`` have passed."""
+        return self._schedule.gap(round_number)
 
     def shares_step(self, round_number: int) -> bool:  # noqa: ARG002
-        """Whether the round is published in the same step as the previous round."""
+        """Whether this round's snapshot is due in the same step as that of the round before."""
         return False
-
-    def gap(self, round_number: int, steps: int, step_seconds: float) -> int:  # noqa: ARG002
-        """Return the steps from the last snapshot to this round; ``steps`` have passed."""
-        return self._schedule.gap(round_number)
 
 
 def due_at(

@@ -10,6 +10,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator
 from time import perf_counter
+from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.core.learner.aligner import Aligner
@@ -19,6 +20,16 @@ from gradientmail.core.learner.shared_state import NextPublish, SharedState, Sna
 from gradientmail.core.learner.snapshots import Snapshots
 from gradientmail.core.learner.step_time import StepTime
 from gradientmail.core.run import Fragment, Run
+
+LONGEST_SLEEP = 0.25
+"""A waiting learner checks at least this often, in seconds, whether it may go on."""
+
+
+class Due(NamedTuple):
+    """A node's count of steps, and its count of samples. The first to be reached counts."""
+
+    step: float = NEVER
+    tokens: float = NEVER
 
 
 def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
@@ -48,23 +59,22 @@ class Learner:
         make_buffer: Callable[[Fragment], SnapshotBuffer],
         hooks: Hooks,
         now: Callable[[], float] = perf_counter,
-        blocks: bool = True,
     ) -> None:
-        """The model must already hold the shared state's anchors.
-
-        With ``blocks=False``, ``step`` never waits for a commit, and the caller has to.
-        """
+        """The model must already hold the shared state's anchors."""
         self._parameters = parameters
         self._shared_state = shared_state
         self._schedule = run.schedule
         self.name = name
         self._now = now
-        self._blocks = blocks
-        self.hooks = hooks
         self.counts = shared_state.counts
         self.step_time = StepTime()
         self.snapshots = Snapshots(
-            run, shared_state, hooks=hooks, make_buffer=make_buffer, step_time=self.step_time
+            run,
+            shared_state,
+            hooks=hooks,
+            make_buffer=make_buffer,
+            step_time=self.step_time,
+            now=now,
         )
         self.aligner = Aligner(
             parameters, run, shared_state, self.snapshots, hooks=hooks, name=name
@@ -74,9 +84,9 @@ class Learner:
         """The seconds that all calls of ``act`` have taken."""
         self._checks_steps = True
         self._act_at: float = 0
-        """The step at which ``step`` next has work to do, unless news comes first."""
+        """The step at which ``step`` next calls ``act``, unless news comes first."""
         self._act_at_tokens: float = 0
-        """Likewise, the count of samples at which the ``StepGate`` wants a call."""
+        """The count of samples at which it does so, if that is reached earlier."""
         self._users = 0
         """The number of calls using the model. A signal handler may start one within another."""
         self._settled: tuple[Version, ...] = ()
@@ -117,41 +127,52 @@ class Learner:
 
     def act(self) -> None:
         """Load new commits and take due snapshots, as part of the step that was counted last."""
-        if not self.counts.tokens:
-            raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         with self.using_model():
             self._parameters.finish_steps()
-            for listener in self.hooks.listeners:
-                listener.note_act()
             entered = self._now()
             if not self.step_time.is_settled:
                 self.step_time.mark(self.counts.step, entered)
-            self.snapshots.post()
+            self.snapshots.post()  # one that Ctrl-C has interrupted
             with self._shared_state.copying():
                 self.take_news()
-                is_training = not self.hooks.gate.will_flush()
-                while (
-                    is_training
-                    and not self.has_left
-                    and self.counts.step >= self.snapshots.due_at()
-                ):
-                    self.step_time.mark(self.counts.step, entered)
-                    self.snapshots.take(final=False)
-            if self._blocks:
-                self._wait_while(self.must_wait)
-            self.hooks.gate.check()
+                self.take_snapshots(entered)
+            self.wait_if_needed()
             self.schedule_publish()
         self._busy = self._busy + self._now() - entered
         self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
 
-    def _take_notice(self) -> None:
+    def take_news(self) -> None:
+        """Apply requested repairs and new commits, or raise the background thread's error."""
+        shared_state = self._shared_state
+        try:
+            self.clear_news()
+            if shared_state.failure is not None:
+                raise self.before_failing(shared_state.failure)
+            _work_off(shared_state.repairs, self.aligner.repair)
+            _work_off(shared_state.arrivals, self.aligner.align)
+        except BaseException:  # also Ctrl-C, after which a notebook may train on
+            shared_state.news = True
+            raise
+
+    def clear_news(self) -> None:
         """Clear the news flag, and make every step act until ``schedule_publish`` has run.
 
         That way no news is lost if Ctrl-C interrupts before ``schedule_publish`` has finished.
         """
         self._act_at = 0
         self._shared_state.news = False
+
+    def take_snapshots(self, step_ended_at: float) -> None:
+        """Take all snapshots that are due. ``step_ended_at`` is on the learner's clock."""
+        while not self.has_left and self.counts.step >= self.snapshots.due_at():
+            self.step_time.mark(self.counts.step, step_ended_at)
+            self.snapshots.take(final=False)
+
+    def wait_if_needed(self) -> None:
+        """Block until the next step may begin, and load the commits that arrive meanwhile."""
+        while self.may_wait and self.is_ahead():
+            self.await_news()
 
     def schedule_publish(self) -> None:
         """Choose the step of the next ``act``, and publish when the next round is due."""
@@ -171,48 +192,40 @@ class Learner:
         shared_state.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
         if upcoming.round != previous.round:
             shared_state.wake()
-        timed_at = NEVER if self.step_time.is_settled else step + 1
-        gated = self.hooks.gate.next_call()
-        self._act_at = min(due, self.snapshots.waits_at(), timed_at, gated.step)
-        self._act_at_tokens = gated.tokens
+        self._act_at, self._act_at_tokens = self.next_act(due)
 
-    def take_news(self) -> None:
-        """Apply requested repairs and new commits, or raise the background thread's error."""
-        shared_state = self._shared_state
-        try:
-            self._take_notice()
-            if shared_state.failure is not None:
-                raise self.before_failing(shared_state.failure)
-            _work_off(shared_state.repairs, self.aligner.repair)
-            _work_off(shared_state.arrivals, self.aligner.align)
-            for listener in self.hooks.listeners:
-                listener.take_news()
-        except BaseException:  # also Ctrl-C, after which a notebook may train on
-            shared_state.news = True
-            raise
+    def next_act(self, snapshot_at: float) -> Due:
+        """Return when ``step`` must act even without news, given the next snapshot's step."""
+        timed_at = NEVER if self.step_time.is_settled else self.counts.step + 1
+        return Due(min(snapshot_at, self.snapshots.waits_at(), timed_at))
+
+    @property
+    def acts_at(self) -> Due:
+        """When ``step`` next calls ``act``, unless news comes first."""
+        return Due(self._act_at, self._act_at_tokens)
 
     # Waiting
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether ``step`` may block. It may not once the node has left, or has got a signal."""
+        return not (self.has_left or self.signal)
 
     def is_ahead(self) -> bool:
         """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
         return self.counts.step >= self.snapshots.waits_at()
 
-    def must_wait(self) -> bool:
-        """Whether the next step has to wait: for a commit, or for its ``StepGate``."""
-        return self.hooks.gate.holds_back() or self.is_ahead()
+    def await_news(self, pause: float = math.inf) -> None:
+        """Sleep briefly or until there is news, and load the commits that have arrived.
 
-    def _wait_while(self, must_wait: Callable[[], bool]) -> None:
-        try:
-            while not (self.has_left or self.signal) and must_wait():
-                began = self._now()
-                self._shared_state.wait(min(self.hooks.gate.delay, 0.25))
-                if self.hooks.gate.delay == math.inf:  # a known delay is a part of each step
-                    self.note_wait(self._now() - began)
-                with self._shared_state.copying():
-                    self.take_news()
-        except BaseException:  # such as Ctrl-C, after which a notebook may train on
-            self.hooks.gate.stop_waiting()
-            raise
+        A finite ``pause`` limits the sleep, which then counts as a part of the step's time.
+        """
+        began = self._now()
+        self._shared_state.wait(min(pause, LONGEST_SLEEP))
+        if pause == math.inf:
+            self.note_wait(self._now() - began)
+        with self._shared_state.copying():
+            self.take_news()
 
     def note_wait(self, seconds: float) -> None:
         """Record time spent waiting for a commit, and exclude it from the step time."""
@@ -230,8 +243,6 @@ class Learner:
         self._settled = self._settled or tuple(self._shared_state.anchors)
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))
-        for listener in self.hooks.listeners:
-            listener.settle()
 
     def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
@@ -239,8 +250,6 @@ class Learner:
         if not self._users:
             self._shared_state.anchors.clear()
             self.snapshots.release()
-            for listener in self.hooks.listeners:
-                listener.release()
             self._settled = ()
             self._parameters.release_model()
 

@@ -90,7 +90,7 @@ class Outgoing:
     started: float
     """The value of ``time.perf_counter`` when the copy was made."""
     fields: Sequence[Fields] = ()
-    """What each ``LearnerListener`` adds to the record. It is complete once ``ready`` returns."""
+    """What ``Hooks.on_snapshot`` adds to the record. It is complete once ``ready`` returns."""
 
 
 @dataclass(slots=True, eq=False)

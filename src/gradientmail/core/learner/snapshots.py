@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from time import perf_counter
 
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.learner.due import (
     NEVER,
     PublishCounters,
@@ -35,6 +34,7 @@ class Snapshots:
         hooks: Hooks,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
         step_time: StepTime,
+        now: Callable[[], float],
     ) -> None:
         self._run = run
         self._shared_state = shared_state
@@ -43,6 +43,7 @@ class Snapshots:
         self._make_buffer = make_buffer
         self._timer = hooks.timer
         self._step_time = step_time
+        self._now = now
         self.is_flushing = False
         """Whether all fragments are published at once, because no more steps may follow."""
         self.published_at = 0
@@ -77,12 +78,13 @@ class Snapshots:
         due = due_at(
             counters, self._run.schedule, algorithm.in_flight, closing=closing, gap=self.gap()
         )
-        return max(due, self._hooks.gate.first_step_for(round_number))
+        return max(due, self._hooks.earliest_step(round_number))
 
     def can_take(self, in_flight: int) -> bool:
-        """Whether the next round can be published early, which needs a step on its fragment.
+        """Whether the caller may ``take`` a snapshot early, with at most ``in_flight`` rounds open.
 
-        In a flush, a step that the run lacks in any fragment will do: its round may come later.
+        Its fragment needs a step since its last commit. In a flush, an unmerged step in any
+        fragment will do, since rounds close in their order.
         """
         if self._shared_state.stands_by:
             return False
@@ -90,12 +92,13 @@ class Snapshots:
         if self.is_flushing:
             step = self._counts.step
             counters = replace(
-                counters, overwritten_at=(step - self._owes(),) * len(counters.overwritten_at)
+                counters,
+                overwritten_at=(step - self._has_unsent_work(),) * len(counters.overwritten_at),
             )
         return self._counts.step >= due_at(counters, self._run.schedule, in_flight, closing=True)
 
-    def _owes(self) -> bool:
-        """Whether the run lacks something of this node that no round in flight brings."""
+    def _has_unsent_work(self) -> bool:
+        """Whether this node has steps, or other changes, that no commit or snapshot holds."""
         counts = self._counts
         seen = self._shared_state.rounds_seen
         sent = {
@@ -103,8 +106,8 @@ class Snapshots:
             for round_number, step in self._published
             if round_number > seen and step == counts.step
         }
-        # Every listener is asked, since it may prepare what the round is to bring.
-        needed = [listener.needs_round(sent) for listener in self._hooks.listeners]
+        # Every hook is asked, since it may prepare what the round is to bring.
+        needed = [needs(sent) for needs in self._hooks.needs_snapshot]
         unsent = (index for index in range(len(counts.fragments)) if index not in sent)
         return any(needed) or any(map(counts.is_behind, unsent))
 
@@ -129,16 +132,19 @@ class Snapshots:
         round_number = self.next_round()
         fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
         started = perf_counter()
-        self._timer.published(round_number, self._step_time.seconds)
+        began = self._now()
         shared_state.publishing = round_number  # set first, or the syncer would replace the buffer
         buffer = shared_state.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(
             fragment
         )
         ready = self._hooks.copy(buffer.arrays)
         counts = self._counts
+        step_seconds = self._step_time.seconds
         repeats_step = counts.step in dict(self._published).values()
-        taken = Taken(fragment.index, self.is_flushing, repeats_step)
-        fields = [listener.note_snapshot(taken) for listener in self._hooks.listeners]
+        taken = Taken(
+            round_number, fragment.index, began, step_seconds, self.is_flushing, repeats_step
+        )
+        fields = [fields_of(taken) for fields_of in self._hooks.on_snapshot]
         steps, tokens = counts.unmerged(fragment.index)
         if self.is_flushing and not (steps and tokens):  # the round cannot close without a delta
             steps = 1
@@ -150,7 +156,7 @@ class Snapshots:
             steps=steps,
             tokens=tokens,
             rounds_seen=shared_state.rounds_seen,
-            step_seconds=self._step_time.seconds,
+            step_seconds=step_seconds,
             final=final,
             anchor=shared_state.anchors[fragment.index],
             copy=buffer,
@@ -201,13 +207,13 @@ class Snapshots:
         sent_at = (step for round_number, step in self._published if round_number > seen)
         return min(sent_at, default=NEVER) + overlap
 
-    def note_commit(self, record: RoundRecord) -> None:
-        """Measure the commit's delay in steps, which paces the following rounds."""
-        sent_at = dict(self._published).get(record.round)
-        self._timer.aligned(record, None if sent_at is None else self._counts.step - sent_at)
+    def steps_since(self, round_number: int) -> int | None:
+        """Return the steps since this node's snapshot for a recent round; None if it took none."""
+        sent_at = dict(self._published).get(round_number)
+        return None if sent_at is None else self._counts.step - sent_at
 
     def is_recent(self, repair: Repair) -> bool:
-        """Whether the snapshot to repair was taken after the last repair."""
+        """Whether the snapshot that ``repair`` names is still one of the last that were taken."""
         return (repair.round, repair.local_step) in self._published
 
     def take_back(self, repair: Repair) -> None:

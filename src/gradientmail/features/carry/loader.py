@@ -18,6 +18,7 @@ from gradientmail.features.job.fields import JobParticipant
 from gradientmail.features.job.state import JobState
 from gradientmail.features.outages.watch import OutageState
 from gradientmail.features.recipes.base import LateSteps
+from gradientmail.features.recipes.classic import CARRY
 from gradientmail.features.recipes.fields import RecipeRound
 from gradientmail.features.recipes.run import RecipeRun, facts_of
 
@@ -51,6 +52,8 @@ def default_carry(run: RecipeRun, record: RoundRecord, *, made: int, merged: int
 
     One step is late on any link. A run that chooses its shortest period does not count that.
     """
+    if run.is_plain:
+        return CARRY
     on_time = merged + 1 if run.schedule.is_open else merged
     late = 1 - on_time / max(made, 1)
     steps = max((part.steps for part in record.participants), default=0)

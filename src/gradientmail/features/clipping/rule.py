@@ -8,7 +8,6 @@ from typing import override
 from gradientmail.algorithm.run import ConfiguredRun, has_slices
 from gradientmail.core.exchange.records import Fields, Participant
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.fields import ClippedParticipant, Direction, Usual
@@ -43,7 +42,7 @@ class Clipping(UpdateRule):
         return replace(part, length=length, scale=scale, direction=direction)
 
     @override
-    def fields(self, state: CommittedState, products: Mapping[str, float]) -> Fields:
+    def fields(self, products: Mapping[str, float]) -> Fields:
         return {"usual": self._usual}
 
     async def _clip(self) -> None:

@@ -6,10 +6,9 @@ Its weights stay finite, so nothing else notices, and the run would count steps 
 import math
 import sys
 from collections.abc import Callable
-from typing import Any, override
+from typing import Any
 
 from gradientmail.core.learner.counts import Counts
-from gradientmail.core.learner.hooks import LearnerListener
 from gradientmail.errors import TrainingIncomplete
 
 FIRST_PATIENCE = 8
@@ -97,7 +96,7 @@ def _is_finite(gradient: Any) -> bool:
     return gradient is None or math.isfinite(gradient.detach().sum(dtype=float32))
 
 
-class StepReporter(LearnerListener):
+class StepReporter:
     """Passes on how many steps a learner has counted, whenever it does more than count."""
 
     def __init__(self, counts: Counts, note_steps: Callable[[int], None]) -> None:
@@ -105,7 +104,7 @@ class StepReporter(LearnerListener):
         self._note_steps = note_steps
         self._noted = 0
 
-    @override
     def note_act(self) -> None:
+        """Pass on the steps since the last call."""
         self._note_steps(self._counts.step - self._noted)
         self._noted = self._counts.step

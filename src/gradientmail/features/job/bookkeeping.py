@@ -2,10 +2,9 @@
 
 import math
 from collections.abc import Set as AbstractSet
-from typing import override
 
 from gradientmail.core.exchange.records import Fields, SnapshotRecord
-from gradientmail.core.learner.hooks import LearnerListener, Loaded, Taken
+from gradientmail.core.learner.hooks import Loaded, Taken
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.features.job.fields import JobSnapshot, LoopState
 from gradientmail.features.job.holdings import Holding
@@ -13,15 +12,15 @@ from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.job.state import JobState
 
 
-class LedgerListener(LearnerListener):
+class LedgerListener:
     """Tells the run which training each snapshot holds, and counts what the commits have merged."""
 
     def __init__(self, job: JobState, name: str) -> None:
         self._job = job
         self._name = name
 
-    @override
     def note_snapshot(self, taken: Taken) -> Fields:
+        """Return the training that the snapshot adds to the ledger, for its record."""
         job = self._job
         counts = job.counts
         committed = counts.fragments[taken.fragment].committed
@@ -31,16 +30,15 @@ class LedgerListener(LearnerListener):
             "counter": (job.process, counts.tokens),
         }
 
-    @override
     def note_commit(self, loaded: Loaded) -> None:
+        """Count the steps and samples that the loaded commit holds."""
         job = self._job
         job.counts.commit(
             loaded.record.fragment, loaded.merged, loaded.later, is_lost=loaded.is_lost
         )
         job.length.commit(loaded.record, self._name, job.present)
 
-    @override
-    def needs_round(self, sent: AbstractSet[int]) -> bool:
+    def needs_snapshot(self, sent: AbstractSet[int]) -> bool:
         """Whether the run has yet to hear that this node has given up the job's goals."""
         job = self._job
         return job.counts.trail.by_count and bool(job.length.ledger.goals) and not sent
@@ -53,13 +51,18 @@ def ledger_participant_fields(collector: Collector, snapshot: SnapshotRecord) ->
         "loop": snapshot.loop,
         "counter": snapshot.counter,
         "adds": _addition_of(snapshot).samples,
-        "is_paced": len(ending_of(collector.context.poller).ledger.goals) > 1,
+        "is_paced": is_paced(collector),
     }
 
 
 def ledger_fields(collector: Collector) -> Fields:
     """Return the round's entry of the ledger, for the record that commits its weights."""
     return {"samples": samples_after(collector), "holds": _holding_after(collector)}
+
+
+def is_paced(collector: Collector) -> bool:
+    """Whether the job has several named data sets, whose nodes keep pace with each other."""
+    return len(ending_of(collector.context.poller).ledger.goals) > 1
 
 
 def samples_after(collector: Collector) -> int:

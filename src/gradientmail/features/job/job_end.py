@@ -18,7 +18,6 @@ from collections.abc import Callable
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.learner.due import NEVER
 from gradientmail.core.learner.flush import Flush
-from gradientmail.core.learner.hooks import Due, StepGate
 from gradientmail.core.learner.patience import Patience
 from gradientmail.core.learner.snapshots import Snapshots
 from gradientmail.errors import TrainingIncomplete
@@ -41,7 +40,7 @@ NO_NODE_FOR_DATA = (
 )
 
 
-class JobEnd(StepGate):
+class JobEnd:
     """Decides whether a node's next step would be of use, and acts while it would not.
 
     The learner calls ``holds_back`` after each step that has work to do, and repeats the call
@@ -68,7 +67,7 @@ class JobEnd(StepGate):
         self._is_uploading = is_uploading
         self._schedule = run.schedule
         self._steps_after_stop = steps_after_stop
-        self._overrun = Overrun(job)
+        self.overrun = Overrun(job)
         self.came_late = job.length.is_reached
         """Whether the run was finished before this learner joined."""
         self._counts = job.counts
@@ -91,14 +90,6 @@ class JobEnd(StepGate):
         self.delay = math.inf
         """While the node waits only to keep its pace, the seconds that remain."""
 
-    def next_call(self) -> Due:
-        """Return when a warning is due, and when the job may have nothing left for this node."""
-        return Due(self._overrun.warns_at, self._due_tokens())
-
-    def check(self) -> None:
-        """Warn if the script trains on after the job's end."""
-        self._overrun.check(self._counts.step)
-
     def first_step_for(self, round_number: int) -> float:
         """Keep the steps that a loop makes before it notices the end out of the run.
 
@@ -116,7 +107,7 @@ class JobEnd(StepGate):
         loaded_at = self._counts.fragments[self._schedule.fragment(stop_round)].overwritten_at
         return max(first, loaded_at + self._steps_after_stop)
 
-    def _due_tokens(self) -> float:
+    def due_tokens(self) -> float:
         """Return the node's count of samples from which on ``holds_back`` may be True."""
         length = self._length
         if length.total is None or length.is_reached:

@@ -2,15 +2,15 @@
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, override
+from typing import Any
 
 from gradientmail.backend.base import Array, Parameters, Sums
 from gradientmail.core.exchange.records import Fields
-from gradientmail.core.learner.hooks import LearnerListener, Taken
+from gradientmail.core.learner.hooks import Taken
 from gradientmail.features.metrics.fields import MOST_METRICS, Metrics
 
 
-class MetricSums(LearnerListener):
+class MetricSums:
     """Sums a node's metrics, and gives each snapshot their means. Used on the training thread."""
 
     def __init__(self, parameters: Parameters) -> None:
@@ -37,8 +37,8 @@ class MetricSums(LearnerListener):
 
         return ready
 
-    @override
     def note_snapshot(self, taken: Taken) -> Fields:
+        """Begin new sums. The returned fields get the metrics once the copy is ready."""
         if (
             taken.is_flushing or not taken.repeats_step
         ):  # else each round of a step reports its loss

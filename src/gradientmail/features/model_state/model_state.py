@@ -10,12 +10,12 @@ one of the fastest nodes, and one that has left is replaced.
 import math
 from collections.abc import Callable, Collection, Container, Mapping
 from collections.abc import Set as AbstractSet
-from typing import NamedTuple, override
+from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.state import Checksum, State, Values, has_nan, is_all_nan
 from gradientmail.core.exchange.records import Fields
-from gradientmail.core.learner.hooks import LearnerListener, Taken
+from gradientmail.core.learner.hooks import Taken
 from gradientmail.core.run import Run
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
@@ -48,7 +48,7 @@ class _Look(NamedTuple):
     """The values of some tensors that had changed before."""
 
 
-class ModelState(LearnerListener):
+class ModelState:
     """Copies the state that this node has changed, and loads the run's. On the training thread."""
 
     def __init__(
@@ -102,14 +102,14 @@ class ModelState(LearnerListener):
 
     # From the model to the run
 
-    @override
     def note_snapshot(self, taken: Taken) -> Fields:
+        """Copy the changed state too, if that is due. The background half adds the offer."""
         self._offer_if_due(is_flushing=taken.is_flushing)
         self._is_unsent = False
         return {}
 
-    @override
-    def needs_round(self, sent: AbstractSet[int]) -> bool:
+    def needs_snapshot(self, _sent: AbstractSet[int]) -> bool:
+        """Copy the changed state, and return whether a flush needs another snapshot to offer it."""
         self._offer_if_due(is_flushing=True)
         # An ordinary snapshot does not wait for the upload of a large state.
         is_in_flight = self._shared_state.publishing > self._shared_state.rounds_seen

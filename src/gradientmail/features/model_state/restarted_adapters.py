@@ -5,10 +5,8 @@ would then take the base from one of them, and average the restarts as if they w
 """
 
 from collections.abc import Callable
-from typing import override
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.learner.hooks import LearnerListener
 from gradientmail.events import Callback, LoopCaution
 from gradientmail.features.job.elders import Elders
 from gradientmail.features.model_state.model_state import ModelState
@@ -22,7 +20,7 @@ RESTARTS = LoopCaution(
 )
 
 
-class RestartedAdapters(LearnerListener):
+class RestartedAdapters:
     """Lets the run hold a merged base, and refuses a node that has joined another before it merges.
 
     So the node that came first goes on alone, and the arrival of another never fails it.
@@ -45,8 +43,8 @@ class RestartedAdapters(LearnerListener):
         self._emit = emit
         self._has_warned = False
 
-    @override
-    def note_act(self) -> None:
+    def check(self) -> None:
+        """Share the base weights if adapters were merged into them, or raise on a later node."""
         is_newcomer = not self._is_creator() and self._elders.present()  # it must look early
         bases = self._parameters.merged_bases()
         if not bases:

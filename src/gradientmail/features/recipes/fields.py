@@ -56,5 +56,3 @@ class RecipeRound(RoundRecord):
     """How far this outer step has backed off towards η = 1 and β = 0, from 0 to 1."""
     turning: Annotated[float, signed_number] = 0.0
     """How strongly this round's pseudo-gradients have turned away from the momentum."""
-    without_momentum: Annotated[bool, boolean] = False
-    """Whether the outer state was lost, so that this step began from the parameters alone."""

@@ -2,10 +2,10 @@
 
 from collections import deque
 from statistics import fmean
-from typing import NamedTuple, override
+from typing import NamedTuple
 
 from gradientmail.core.exchange.records import Fields
-from gradientmail.core.learner.hooks import LearnerListener, Loaded, Taken
+from gradientmail.core.learner.hooks import Loaded, Taken
 from gradientmail.features.job.state import JobState
 from gradientmail.features.recipes.base import Recipe
 from gradientmail.features.recipes.fields import RecipeRound
@@ -82,7 +82,7 @@ class RateFactor:
         return total + target * (step - since)
 
 
-class RateListener(LearnerListener):
+class RateListener:
     """Feeds a node's ``RateFactor`` with commits, and reports the factor in each snapshot."""
 
     def __init__(self, run: RecipeRun, job: JobState) -> None:
@@ -90,15 +90,15 @@ class RateListener(LearnerListener):
         self._job = job
         self.factor = RateFactor(run.recipe, len(run.fragments))
 
-    @override
     def note_snapshot(self, taken: Taken) -> Fields:
+        """Return the factor that the snapshot's steps have had, for its record."""
         return {
             "rate_factor": self.factor.applied(taken.fragment, self._job.counts.step),
             "repeats": self._recipe.is_repeated(self._job.passes),
         }
 
-    @override
     def note_commit(self, loaded: Loaded) -> None:
+        """Update the factor by the commit's nodes and gain."""
         record = RecipeRound.of(loaded.record)
         nodes = facts_of(record).nodes
         self.factor.note_round(

@@ -16,7 +16,6 @@ from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition
 from gradientmail.core.exchange.records import Fields, Participant
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.clipping.rule import Clipping
 from gradientmail.features.job.bookkeeping import samples_after
 from gradientmail.features.job.fields import JobParticipant
@@ -83,7 +82,7 @@ class RecipeRule(Clipping):
         return step_of(self._step, spec, self._run.averaged)
 
     @override
-    def fields(self, state: CommittedState, products: Mapping[str, float]) -> Fields:
+    def fields(self, products: Mapping[str, float]) -> Fields:
         measured = Measured(self._history.own.next_gain)
         if (agreement := self._agreement.cosine()) is not None:
             repeats = any(
@@ -93,11 +92,10 @@ class RecipeRule(Clipping):
             signal = Cosines(agreement, cosine, self._step.momentum, repeats)
             measured = self._run.recipe.measure(self._facts, self._history.own, signal)
         return {
-            **super().fields(state, products),
+            **super().fields(products),
             **self._facts.choice._asdict(),
             **measured._asdict(),
             "momentum": self._beta,
-            "without_momentum": state.version > 0 and state.outer is None,
         }
 
 

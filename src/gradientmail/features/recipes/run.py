@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from gradientmail.algorithm.auto import suits_recipe
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.diloco import DiLoCo, is_published
 from gradientmail.algorithm.fields import ModelManifest
 from gradientmail.algorithm.merge_rules import Sum
 from gradientmail.algorithm.merging.rate_factor import MEASURED
@@ -14,6 +14,7 @@ from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.operations import sum_of_squares
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import contribution_weight
+from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
 from gradientmail.core.algorithm.outer import FragmentState, OuterStep
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
@@ -35,6 +36,18 @@ class RecipeRun(ConfiguredRun):
     def __init__(self, manifest: ModelManifest) -> None:
         super().__init__(manifest)
         self.recipe = recipe_of(self.algorithm)
+        options = self.algorithm
+        is_classic = isinstance(self.recipe, Classic)
+        self.has_rate_factor = not is_classic or options.rate_factor is not None
+        """Whether the nodes' learning rates, or their momentum, may differ from the script's."""
+        self.is_plain = (
+            is_published(options)
+            and isinstance(options.merge, Rda | WeightedMean)
+            and options.weights != "samples"
+            and not (self.has_rate_factor or options.sync_warmup or self.averaged)
+            and not any(map(has_slices, self.fragments))
+        )
+        """Whether the update rule is exactly the published one, so that no recipe is asked."""
         sizes = [sum(spec.count for spec in fragment.specs) for fragment in self.fragments]
         self.always_parallel = frozenset(
             fragment.index

@@ -1,23 +1,21 @@
 """Decides when a node may begin to use the free memory of its model's GPU."""
 
-from typing import override
+import itertools
+from collections.abc import Callable
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.learner.hooks import LearnerListener
 
 FIRST_STEPS = 3
 """A script allocates its optimizer's state in its first step, and so peaks only after that."""
 
 
-class MemoryOpener(LearnerListener):
-    """Leaves all of a GPU's memory to the first steps, which show how much of it they need."""
+def open_memory_later(parameters: Parameters, before_act: list[Callable[[], None]]) -> None:
+    """Leave all of a GPU's memory to the first steps, which show how much of it they need."""
+    steps = itertools.count(1)
 
-    def __init__(self, parameters: Parameters) -> None:
-        self._parameters = parameters
-        self._steps = 0
+    def count() -> None:
+        if next(steps) >= FIRST_STEPS:  # a step acts once at most
+            parameters.use_free_memory()
+            before_act.remove(count)
 
-    @override
-    def note_act(self) -> None:
-        self._steps += 1  # a step acts once at most
-        if self._steps == FIRST_STEPS:
-            self._parameters.use_free_memory()
+    before_act.append(count)

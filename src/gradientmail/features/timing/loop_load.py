@@ -5,10 +5,10 @@ from collections import deque
 from collections.abc import Callable
 from itertools import pairwise
 from statistics import median_low
-from typing import NamedTuple, override
+from typing import NamedTuple
 
 from gradientmail.core.exchange.records import Fields
-from gradientmail.core.learner.hooks import LearnerListener, Taken
+from gradientmail.core.learner.hooks import Taken
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.utils.lanes import Lanes
 
@@ -102,7 +102,7 @@ class LoopCosts:
         return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
 
 
-class LoadListener(LearnerListener):
+class LoadListener:
     """Updates ``LoopCosts.load`` at each snapshot, from the training thread's two clocks."""
 
     def __init__(
@@ -118,8 +118,8 @@ class LoadListener(LearnerListener):
         self._cpu_time = cpu_time
         self._meter = LoopMeter()
 
-    @override
-    def note_snapshot(self, taken: Taken) -> Fields:
+    def note_snapshot(self, _taken: Taken) -> Fields:
+        """Measure the loop's load. It adds no fields to the snapshot's record."""
         shared_state = self._shared_state
         self._costs.load = self._meter.mark(
             shared_state.counts.step,

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable
 
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.due import SnapshotTimer
+from gradientmail.core.learner.hooks import Loaded, Taken
 from gradientmail.features.timing.fields import Period, TimedRound
 from gradientmail.features.timing.period import ROUND_POLLS
 from gradientmail.features.timing.policy import SinceSnapshot, TimingPolicy
@@ -34,33 +35,34 @@ class PeriodTimer(SnapshotTimer):
         self._published_at = self._planned_at
         """The time from which the next gap counts."""
 
-    def published(self, round_number: int, step_seconds: float) -> None:
-        """Record that the snapshot for a round was taken.
+    def note_snapshot(self, taken: Taken) -> Fields:
+        """Plan the next snapshot from this one. It adds no fields to the record.
 
         Intervals count from the planned times, so that errors from rounding to whole steps do not
         accumulate. If bandwidth or compute time determines the period, later intervals also shrink
         to make up for a delay, such as the upload of a full version. The period has headroom for
         that.
         """
-        if self.shares_step(round_number):
-            return
-        now = self._now()
+        if self.shares_step(taken.round):
+            return {}
+        now = taken.began
         period = self._period
-        gap = self._policy.gap_seconds(period, round_number)
+        gap = self._policy.gap_seconds(period, taken.round)
         planned = self._planned_at + gap
-        rounding = step_seconds / 2
+        rounding = taken.step_seconds / 2
         is_early = now < planned - rounding
         stays_late = now > planned + rounding and period.sized <= period.even
         if is_early or stays_late or period.bursts:
             planned = now
         self._planned_at = max(planned, now - max(rounding, period.sized / 2))
         self._published_at = max(planned, now - max(rounding, CATCH_UP * gap))
+        return {}
 
-    def aligned(self, record: RoundRecord, delay: int | None) -> None:
-        """Note a commit that came ``delay`` steps after its snapshot; None without a snapshot."""
-        self._period = TimedRound.of(record).period or self._period
-        if delay is not None:
-            self._commit_delay += DELAY_DECAY * (delay - self._commit_delay)
+    def note_commit(self, loaded: Loaded) -> None:
+        """Adopt the commit's period, and measure the steps from a snapshot to its commit."""
+        self._period = TimedRound.of(loaded.record).period or self._period
+        if loaded.delay is not None:
+            self._commit_delay += DELAY_DECAY * (loaded.delay - self._commit_delay)
 
     def shares_step(self, round_number: int) -> bool:
         """Whether the round is published in the same step as the previous round."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.errors import SessionClosed
 from gradientmail.features.job.state import RunState
-from gradientmail.node.learner import Learner
+from gradientmail.node.learner import ExtendedLearner
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
 from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, JointCall, Rank, Skip
@@ -31,7 +31,7 @@ class Leader(Rank):
     the model only during such a call.
     """
 
-    _learner: Learner
+    _learner: ExtendedLearner
 
     def __init__(self, link: Link, part: Part) -> None:
         super().__init__(link, part)
@@ -48,7 +48,7 @@ class Leader(Rank):
         self.parameters.bind()
         return self.part.backend, self.parameters
 
-    def lead(self, learner: Learner, on_lost_rank: Callable[[SessionClosed], None]) -> None:
+    def lead(self, learner: ExtendedLearner, on_lost_rank: Callable[[SessionClosed], None]) -> None:
         """Begin to train. When a rank is lost, a background thread calls ``on_lost_rank``."""
         self._learner = learner
         self._on_lost_rank = on_lost_rank

@@ -52,7 +52,7 @@ class UpdateRule:
         options = self._context.run.algorithm
         return OuterStep(options.outer_lr, options.outer_momentum, options.commit_dtype)
 
-    def fields(self, state: CommittedState, products: Mapping[str, float]) -> Fields:
+    def fields(self, products: Mapping[str, float]) -> Fields:
         """Return further fields for the record, given the result of ``Merge.run``."""
         return {}
 
@@ -81,9 +81,9 @@ def compute(collector: Collector, rule: UpdateRule, state: CommittedState) -> Co
     spare = {name: tensor for name, tensor in new.theta.items() if tensor.dtype == "F32"}
     merge = rule.merge(old)
     products = merge.run(fragment.specs, move, spare)
-    return ComputedStep(
-        payloads, tuple(sorted(clamped)), merge.cosine(products), rule.fields(state, products)
-    )
+    has_lost_momentum = state.version > 0 and state.outer is None
+    fields = {"without_momentum": has_lost_momentum, **rule.fields(products)}
+    return ComputedStep(payloads, tuple(sorted(clamped)), merge.cosine(products), fields)
 
 
 def _buffers(
