@@ -1,12 +1,12 @@
-"""Measures cost and quality on one GPU of 80 GiB or more, with 16 cores. On a CPU it runs tiny.
+"""Measures cost and quality on one GPU of 80 GiB or more, with 16 cores. A CPU runs tiny sizes.
 
     uv run --group trainers benchmarks/on_gpu.py
     uv run benchmarks/on_gpu.py cost 124M 1B:default,numpy --seconds 40 --results cost.json
-    uv run --group trainers benchmarks/on_gpu.py quality "plain 2000" "plain 1000" "nodes 4"
+    uv run --group trainers benchmarks/on_gpu.py quality 5M 30M --baselines baselines.json
 
 Without a part, it measures the cost at 124 M and 1 B parameters, and then the quality. It needs
-Linux and no download. It uses only the public API, so PYTHONPATH can select another release. The
-mailbox is in the temporary folder, which TMPDIR selects.
+Linux and no download. The cost uses only the public API, so PYTHONPATH can select another release.
+Its mailbox is in the temporary folder, which TMPDIR selects.
 """
 
 import argparse
@@ -20,7 +20,7 @@ from pathlib import Path
 import torch
 
 import gradientmail as gm
-from gpu import cost, quality, quality_jobs
+from gpu import cost, quality
 from gpu.outcome import Outcome
 
 
@@ -28,13 +28,15 @@ def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="\n".join(module.__doc__ for module in (cost, quality, quality_jobs)),
+        epilog="\n".join(module.__doc__ for module in (cost, quality)),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("part", nargs="?", choices=["cost", "quality"])
-    parser.add_argument("jobs", nargs="*", metavar="JOB", help="for cost: SIZE[:VARIANT,...]")
+    parser.add_argument("jobs", nargs="*", metavar="SIZE", help="for cost also SIZE:VARIANT,...")
     parser.add_argument("--seconds", type=float, help="for cost: how long the nodes train")
-    parser.add_argument("--steps", type=int, help="for quality: the steps of all nodes together")
+    parser.add_argument(
+        "--baselines", type=Path, metavar="FILE", help="for quality: keeps the baselines' losses"
+    )
     parser.add_argument("--results", type=Path, metavar="FILE", help="write all records as JSON")
     return parser
 
@@ -45,7 +47,9 @@ def measurements(options: argparse.Namespace, device: str) -> Iterator[Outcome]:
     if options.part != "quality":
         parts.append(cost.measure(cost.parse(options.jobs, device), device, options.seconds))
     if options.part != "cost":
-        parts.append(quality.measure(quality.parse(options.jobs, device, options.steps)))
+        parts.append(
+            quality.measure(quality.parse(options.jobs, device), device, options.baselines)
+        )
     return chain(*parts)
 
 
@@ -61,7 +65,7 @@ def main() -> None:
         parser.error(str(error))
 
     setting = {
-        "device": torch.cuda.get_device_name() if device == "cuda" else "a CPU, so tiny",
+        "device": torch.cuda.get_device_name() if device == "cuda" else "a CPU",
         "torch": torch.__version__,
         "library": str(Path(gm.__file__).parent),
     }

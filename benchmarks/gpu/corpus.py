@@ -1,8 +1,7 @@
-"""Makes training tokens from the Python files of the installed packages, without a download."""
+"""Makes training tokens from the source files of the installed packages, without a download."""
 
 import random
 import sysconfig
-from itertools import batched
 from pathlib import Path
 
 import numpy as np
@@ -10,26 +9,34 @@ from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
 CHARACTERS_PER_TOKEN = 4
 """About this many characters are read for each token that is wanted."""
-LONGEST_FILE = 200_000
+LONGEST_FILE = 30_000
 """A file is cut after this many characters, so that generated code does not dominate."""
+PASSAGE = 4000
+"""Passages of this many characters are shuffled, so that the held-out tokens span many files."""
 
 
-def write_tokens(path: Path, count: int, vocabulary: int) -> int:
-    """Write about ``count`` BPE tokens as a NumPy file, or all that there are. Return how many."""
-    texts = _read_sources(count * CHARACTERS_PER_TOKEN)
-    tokenizer = _trained_tokenizer(texts[: len(texts) // 20 + 1], vocabulary)
-    parts = [
-        np.array(encoding.ids, np.int32)
-        for batch in batched(texts, 2000)
-        for encoding in tokenizer.encode_batch_fast(list(batch))
-    ]
-    tokens = np.concatenate(parts)
-    np.save(path, tokens)
-    return len(tokens)
+def write_corpora(folder: Path, count: int, vocabulary: int) -> tuple[Path, Path]:
+    """Write about ``count`` BPE tokens of Python, and as many of C and C++ headers.
+
+    Return the two NumPy files. The tokenizer has learned from the Python alone.
+    """
+    python, headers = (
+        _read_sources(glob, count * CHARACTERS_PER_TOKEN) for glob in ("*.py", "*.h")
+    )
+    tokenizer = _trained_tokenizer(python[: len(python) // 4 + 1], vocabulary)
+    paths = folder / "python.npy", folder / "headers.npy"
+    for path, texts in zip(paths, (python, headers), strict=True):
+        passages = [
+            text[at : at + PASSAGE] for text in texts for at in range(0, len(text), PASSAGE)
+        ]
+        random.Random(0).shuffle(passages)
+        encodings = tokenizer.encode_batch_fast(passages)
+        np.save(path, np.concatenate([np.array(each.ids, np.int32) for each in encodings]))
+    return paths
 
 
-def _read_sources(characters: int) -> list[str]:
-    paths = sorted(Path(sysconfig.get_path("purelib")).rglob("*.py"))
+def _read_sources(glob: str, characters: int) -> list[str]:
+    paths = sorted(Path(sysconfig.get_path("purelib")).rglob(glob))
     random.Random(0).shuffle(paths)
     texts = []
     for path in filter(Path.is_file, paths):

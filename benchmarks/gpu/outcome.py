@@ -12,7 +12,7 @@ class Outcome:
     """A run with its figures and the lines that show them, or with the reason why it has none."""
 
     title: str
-    run: Run
+    run: Run | None = None
     figures: Result = field(default_factory=dict)
     lines: Sequence[str] = ()
     failure: str = ""
@@ -25,4 +25,4 @@ class Outcome:
     def as_json(self) -> Result:
         """Return the figures, with all that the processes have recorded and printed."""
         own = {"title": self.title, "figures": self.figures, "failure": self.failure}
-        return own | self.run._asdict()
+        return own | (self.run._asdict() if self.run else {})

@@ -43,22 +43,6 @@ def wait_for(path: Path) -> None:
         time.sleep(0.02)
 
 
-def learner(task: Task) -> Result:
-    """Train alone or as one of several equal nodes, and evaluate the final model."""
-    training = Training(task)
-    training.warm_up()
-    meet(task, "ready")
-    recorder = Recorder(task.device)
-    if task.nodes:
-        numbers = training.steps_as_node(task.steps, recorder.note)
-    else:
-        training.schedule(task.steps)
-        numbers = range(task.steps)
-    for _ in recorder.watch(numbers):
-        training.step()
-    return recorder.result() | {"loss": training.held_out_loss()}
-
-
 def aggregator(task: Task) -> Result:
     """Time the plain loop, and then the same loop with a new model, as the node that joins first.
 
@@ -143,7 +127,7 @@ def _add_noise(model: torch.nn.Module, scale: float) -> None:
         weight.add_(torch.randn(weight.shape[-1], device=weight.device), alpha=scale)
 
 
-ROLES = {"learner": learner, "aggregator": aggregator, "peer": peer}
+ROLES = {"aggregator": aggregator, "peer": peer}
 
 if __name__ == "__main__":
     role, name = sys.argv[1:]

@@ -33,14 +33,15 @@ class Task:
     accumulation: int = 1
     warmup: float = 0.05
     """The share of the steps in which the learning rate rises."""
-    muon: bool = False
     seed: int = 0
     tokens: Path | None = None
     """A file from ``corpus.py``. Without one, the tokens are random."""
+    weights: Path | None = None
+    """A file with the initial weights. Without one, they are random."""
     name: str = "plain"
     nodes: tuple[str, ...] = ()
     """The names of all nodes; empty for the plain script."""
-    options: Mapping[str, Any] = field(default_factory=dict)
+    options: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """Further arguments of ``Session``."""
     uses_numpy: bool = False
     """Whether the session gets ``backend=NumpyBackend()``."""

@@ -1,6 +1,7 @@
 """The parts of an ordinary training script, whose steps never wait for the GPU."""
 
 from collections.abc import Iterator
+from functools import partial
 from statistics import fmean
 
 import numpy as np
@@ -20,7 +21,7 @@ HELD_OUT_BATCHES = 32
 
 
 class Training:
-    """A new model with its data and optimizers. On a GPU it is compiled, and runs in bfloat16."""
+    """A new model with its data and optimizer. On a GPU it is compiled, and runs in bfloat16."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -29,27 +30,39 @@ class Training:
         with torch.device(task.device):
             self.model = Gpt(task.shape)
             self._offsets = torch.arange(task.shape.context + 1)
+        if task.weights:
+            self.model.load_state_dict(torch.load(task.weights))
         tokens = _tokens_of(task).to(task.device)
         self._held_out, self._train = tokens.tensor_split([len(tokens) // 40])
-        self._optimizers = _optimizers_of(self.model, task)
+        self.optimizers = [_optimizer_of(self.model, task)]
         self._schedulers = []
+
+    def compile(self) -> None:
+        """On a GPU, let the next step compile the model."""
+        if self._is_cuda:
+            self.model.compile_parts()
 
     def warm_up(self) -> None:
         """Compile the model by one backward pass, which leaves its weights as they are."""
-        if self._is_cuda:
-            self.model.compile_parts()
+        self.compile()
         self._backward()
         self.model.zero_grad()
 
     def schedule(self, steps: int) -> None:
         """Let the learning rate rise linearly, and then fall to 0 at the end of ``steps``."""
-        warmup = max(self._task.warmup * steps, 1)
-
-        def factor(step: int) -> float:
-            return min((step + 1) / warmup, (steps - step) / (steps - warmup + 1))
-
+        factor = partial(self._rate_factor, steps=steps)
         schedule = torch.optim.lr_scheduler.LambdaLR
-        self._schedulers = [schedule(optimizer, factor) for optimizer in self._optimizers]
+        self._schedulers = [schedule(optimizer, factor) for optimizer in self.optimizers]
+
+    def set_rate(self, step: int) -> None:
+        """Set the learning rate of one of the task's steps, in place of ``schedule``."""
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = self._task.lr * self._rate_factor(step, self._task.steps)
+
+    def _rate_factor(self, step: int, steps: int) -> float:
+        warmup = max(self._task.warmup * steps, 1)
+        return min((step + 1) / warmup, (steps - step) / (steps - warmup + 1))
 
     def steps_as_node(self, steps: int, *callbacks: Callback) -> Iterator[int]:
         """Return this node's step numbers in a job of ``steps``. The first one joins the run."""
@@ -60,7 +73,7 @@ class Training:
         session = gm.Session(
             self.model,
             MAILBOX,
-            optimizer=self._optimizers,
+            optimizer=self.optimizers,
             scheduler=self._schedulers,
             learner_id=self._task.name,
             callbacks=[log_events, *callbacks],
@@ -77,7 +90,7 @@ class Training:
 
     def step_optimizers(self) -> None:
         """Step the optimizers and schedulers. Without gradients, no weight or state changes."""
-        for optimizer in self._optimizers:
+        for optimizer in self.optimizers:
             optimizer.step()
         for scheduler in self._schedulers:
             scheduler.step()
@@ -109,16 +122,8 @@ def _tokens_of(task: Task) -> Tensor:
     return torch.from_numpy(np.load(task.tokens))
 
 
-def _optimizers_of(model: Gpt, task: Task) -> list[torch.optim.Optimizer]:
-    """Return AdamW and, if the task asks for it, Muon for the matrices of the blocks."""
-    embeddings = [model.embed_tokens.weight, model.embed_positions.weight]
-    matrices = [weight for weight in model.blocks.parameters() if weight.dim() == 2]
+def _optimizer_of(model: Gpt, task: Task) -> torch.optim.Optimizer:
+    matrices = [weight for weight in model.parameters() if weight.dim() == 2]
     vectors = [weight for weight in model.parameters() if weight.dim() < 2]
-    groups = [
-        {"params": embeddings if task.muon else embeddings + matrices, "weight_decay": 0.1},
-        {"params": vectors, "weight_decay": 0.0},
-    ]
-    adamw = torch.optim.AdamW(groups, lr=task.lr, betas=(0.9, 0.95), fused=task.device == "cuda")
-    if not task.muon:
-        return [adamw]
-    return [adamw, torch.optim.Muon(matrices, lr=task.lr, adjust_lr_fn="match_rms_adamw")]
+    groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
+    return torch.optim.AdamW(groups, lr=task.lr, betas=(0.9, 0.95), fused=True)
