@@ -141,7 +141,7 @@ def test_the_environment_is_read_only_for_credentials() -> None:
     readers = in_all_files(attributes("environ", "environb", "getenv"))
     assert {reader for reader in readers if not reader.startswith("integrations/launch/")} == {
         "commands/base.py: environ",
-        "node/slurm.py: environ",  # Slurm's ids, which name a node
+        "session/slurm.py: environ",  # Slurm's ids, which name a node
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
         "mailbox/s3/client.py: environ",

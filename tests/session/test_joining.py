@@ -620,13 +620,13 @@ def test_any_host_name_or_task_id_names_a_node() -> None:
 
 
 def test_a_task_of_a_slurm_array_keeps_its_name_and_its_nodes_differ(tmp_path, monkeypatch):
-    from gradientmail.node.slurm import array_task_id
+    from gradientmail.session.slurm import array_task_id
 
     variables = {"SLURM_ARRAY_JOB_ID": "4711", "SLURM_ARRAY_TASK_ID": "2", "TMPDIR": str(tmp_path)}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("tempfile.tempdir", None)
-    code = "from gradientmail.node.slurm import array_task_id; print(array_task_id())"
+    code = "from gradientmail.session.slurm import array_task_id; print(array_task_id())"
 
     def in_another_process():
         return subprocess.check_output([sys.executable, "-c", code], text=True).strip()

@@ -1,6 +1,6 @@
 """``Lifecycle``: takes a session through its states, from joining the run to leaving it.
 
-``node/states.py`` has the table of these states.
+``session/states.py`` has the table of these states.
 """
 
 import gc
@@ -34,7 +34,6 @@ from gradientmail.features.departures.causes import (
     is_effect_of_signal,
 )
 from gradientmail.features.job.stop_reasons import StopReason
-from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.session import exit_status, launch
 from gradientmail.session.cell_watch import CellWatch
 from gradientmail.session.exit_hook import ExitHook
@@ -48,6 +47,7 @@ from gradientmail.session.nan_recovery import on_nan
 from gradientmail.session.rank_workers import FollowerWorker, LeaderWorker
 from gradientmail.session.ranks.process_group import connect, has_ranks
 from gradientmail.session.run_rates import RunRates
+from gradientmail.session.states import CLOSED, REFUSALS, SessionState
 from gradientmail.session.worker import SessionArguments, Worker
 from gradientmail.utils import child_processes, launch_folder, open_sessions, stop_signals
 from gradientmail.utils.cells import is_in_cell

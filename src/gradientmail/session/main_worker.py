@@ -56,7 +56,6 @@ from gradientmail.node.rescue import Rescue
 from gradientmail.node.seeds import claim_seed, seed_of_creator
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import ExtendedSharedState
-from gradientmail.node.states import CLOSED
 from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
@@ -64,6 +63,7 @@ from gradientmail.session.last_events import closed, warnings_at_close
 from gradientmail.session.nan_recovery import NanCounter
 from gradientmail.session.node_settings import is_for_published_nodes, settings_for
 from gradientmail.session.ranks.process_group import check_no_replicas, has_ranks
+from gradientmail.session.states import CLOSED
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline

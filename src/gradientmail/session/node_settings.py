@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.node.slurm import array_task_id
+from gradientmail.session.slurm import array_task_id
 from gradientmail.session.worker import SessionArguments
 from gradientmail.utils import open_sessions
 

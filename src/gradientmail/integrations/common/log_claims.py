@@ -17,8 +17,8 @@ from gradientmail.core.exchange.node_ids import default_learner_id, learner_id_o
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.slurm import array_task_id
 from gradientmail.session.lookup import run_id_in
+from gradientmail.session.slurm import array_task_id
 
 INNER = "_node-"
 """What a node puts before its name in the name of a file or folder of its own."""
