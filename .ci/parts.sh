@@ -137,7 +137,7 @@ part_wheel() {
         python two_nodes.py numpy-run
         gradientmail verify numpy-run | awk '1; END { exit $0 != "every invariant holds" }'
     )
-    uv pip install --quiet "${wheels[0]}[jax,numpy,zstd,cli]" optax
+    uv pip install --quiet "${wheels[0]}[jax]" optax
     python -c "from importlib.util import find_spec; assert not find_spec('torch')"
     JAX_PLATFORMS=cpu python examples/jax_learner.py "$scratch/run" --rounds 10 |
         awk '1; /bits per byte/ { trained = $3 < 7 } END { exit !trained }'
