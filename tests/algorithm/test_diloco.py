@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
+from gradientmail.core.algorithm.options import PublishedOptions
 from gradientmail.core.algorithm.partition import ByBytes, Strided
 
 PLAIN: dict[str, Any] = {"sync_every": 100, "fragments": 8}
@@ -412,3 +413,14 @@ def test_defaults_adapt_to_the_given_options():
     with pytest.raises(ValueError, match="in_flight=None"):
         replace(DiLoCo(), fragments=1)
     assert replace(DiLoCo(), fragments=1, in_flight=None) == DiLoCo(fragments=1)
+
+
+@pytest.mark.parametrize("options", [{}, {"mixing": 0.5, "merge": WeightedMean()}])
+def test_the_published_design_has_a_name(options: dict[str, Any]) -> None:
+    published = DiLoCo.published(12, 3, **options)
+    stored = published.to_json()
+    assert stored == DiLoCo(12, 3, momentum_warmup=0, **options).to_json()
+    assert stored == PublishedOptions(12, 3, **options).to_json()
+    assert published.differences(DiLoCo(12, 3, **options)) == [
+        "momentum_warmup: 0 here, 60 in the run"
+    ]

@@ -66,9 +66,8 @@ class DiLoCo(PublishedOptions):
     sync_warmup: limits the first sync intervals to the steps so far divided by this number.
         Default: 0 (off) in a new run, else the existing run's value.
     momentum_warmup: the number of commits per fragment over which β grows from 0 to
-        ``outer_momentum``. Default: 60 in a new run, else the existing run's value. 0 selects the
-        published design: constant η, β and ``carry``, no outlier clipping, and no waiting for slow
-        links.
+        ``outer_momentum``. Default: 60 in a new run, else the existing run's value. In a plain
+        ``DiLoCo``, 0 is the same as ``DiLoCo.published``.
     merge: the rule that combines the nodes' deltas (pseudo-gradients).
     partition: how tensors are assigned to fragments.
     global_batch_size: the total batch size, which ``Session.batch_size`` divides among the live
@@ -82,7 +81,7 @@ class DiLoCo(PublishedOptions):
         gives more weight to a node with small batches.
     keep_every: keeps the model of every Nth sync interval in the mailbox, for ``export --round``
         and ``fork``; 0 keeps none. Default: three older models at growing distances; none with
-        ``momentum_warmup=0``.
+        ``DiLoCo.published``.
     full_every: stores a fragment's full parameters only every Nth version. All other commits store
         only a quantized update in ``commit_dtype``, and the outer momentum stays on the aggregator.
     guard: outlier clipping: whether the aggregator may scale down or drop a harmful delta.
@@ -155,6 +154,16 @@ class DiLoCo(PublishedOptions):
             sync_every = options.get("sync_every") or USUAL_PERIOD
             return replace(given, sync_every=sync_every, adaptive=True)
         return replace(given, sync_warmup=stated.get("sync_warmup", 10))
+
+    @classmethod
+    def published(cls, *args: Any, **options: Any) -> Self:
+        """Return the options of the published design, without this library's additions to it.
+
+        It takes the arguments of ``DiLoCo``, and sets ``momentum_warmup=0``. So η, β and ``carry``
+        are constant, no outlier is clipped, no round waits for a slow link, and by default the run
+        keeps no older models.
+        """
+        return cls(*args, momentum_warmup=0, **options)
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
