@@ -9,11 +9,11 @@ from dataclasses import asdict
 from typing import Any
 
 from gradientmail.algorithm.merge_rules import MERGE_RULES
-from gradientmail.core.algorithm.options import CHOICES, decode_options
+from gradientmail.core.algorithm.options import CLASSES_BY_OPTION, decode_options
 from gradientmail.upgrade.options import stored_options
 from gradientmail.utils.formats import FORMAT, check_format
 
-ALL_CHOICES = CHOICES | {"merge": MERGE_RULES}
+ALL_CHOICES = CLASSES_BY_OPTION | {"merge": MERGE_RULES}
 
 DEFAULT_WARMUPS = {"momentum_warmup": 60, "sync_warmup": 0}
 """The warmups of a new run whose creator has passed none."""
@@ -44,7 +44,7 @@ def encode(options: Mapping[str, Any], *, has_buffers: bool) -> dict[str, Any]:
     stored = dict(options)
     is_rounded = not {options["delta_dtype"], options["commit_dtype"]} <= {None, "F32"}
     stored["exact_buffers"] = has_buffers and is_rounded
-    for name in CHOICES:
+    for name in CLASSES_BY_OPTION:
         stored[name] = {"kind": options[name].kind, **asdict(options[name])}
     if options["automatic"] is not None:
         stored["automatic"] = list(options["automatic"])

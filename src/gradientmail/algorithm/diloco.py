@@ -10,15 +10,20 @@ when a run is created, and ``codec.py`` stores the result.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, Self, cast, override
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from gradientmail.algorithm import codec as option_codec
+from gradientmail.algorithm.checks import option_names, optional_flag, optional_name, positive_or
 from gradientmail.algorithm.codec import DEFAULT_WARMUPS
 from gradientmail.algorithm.merge_rules import MERGE_RULES, Spectral, Sum
 from gradientmail.algorithm.merging.rate_factor import MEASURED, SQRT
 from gradientmail.core.algorithm import option_checks as checks
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
-from gradientmail.core.algorithm.options import PUBLISHED_CHECKS, PublishedOptions
+from gradientmail.core.algorithm.options import (
+    PUBLISHED_CHECKS,
+    PublishedOptions,
+    check_fragment_counts,
+)
 from gradientmail.core.algorithm.partition import ByBytes, Strided
 from gradientmail.upgrade.options import pickled_options
 
@@ -197,9 +202,8 @@ class DiLoCo(PublishedOptions):
         if self.in_flight is None:
             object.__setattr__(self, "in_flight", min(2, self.fragments))
 
-    @override
     def _check_together(self) -> None:
-        PublishedOptions._check_together(self)  # noqa: SLF001 - slots rule out ``super()``
+        check_fragment_counts(self)
         if self.full_every and not (self.commit_dtype and self.full_every <= LARGEST_FULL_EVERY):
             raise ValueError(
                 f"full_every={self.full_every!r} must be at most {LARGEST_FULL_EVERY}, and needs a "
@@ -267,21 +271,21 @@ class DiLoCo(PublishedOptions):
 _CHECKS: dict[str, checks.OptionCheck] = {
     **PUBLISHED_CHECKS,
     "merge": checks.instance_of(*MERGE_RULES),
-    "momentum_warmup": checks.count(least=0, optional=True),
-    "sync_warmup": checks.count(least=0, optional=True),
+    "momentum_warmup": checks.whole_number(least=0, optional=True),
+    "sync_warmup": checks.whole_number(least=0, optional=True),
     "weights": checks.one_of("samples**2/steps", "samples"),
-    "keep_every": checks.count(least=0, optional=True),
-    "full_every": checks.count(least=1, optional=True),
+    "keep_every": checks.whole_number(least=0, optional=True),
+    "full_every": checks.whole_number(least=1, optional=True),
     "guard": checks.flag,
-    "total_samples": checks.count(least=1, optional=True),
+    "total_samples": checks.whole_number(least=1, optional=True),
     "adaptive": checks.flag,
-    "automatic": checks.option_names,
-    "cut_tensors": checks.optional_flag,
-    "rate_factor": checks.positive_or(SQRT, MEASURED, None),
-    "fine_tuning": checks.optional_flag,
-    "best_metric": checks.optional_name,
+    "automatic": option_names,
+    "cut_tensors": optional_flag,
+    "rate_factor": positive_or(SQRT, MEASURED, None),
+    "fine_tuning": optional_flag,
+    "best_metric": optional_name,
     "best_mode": checks.one_of("min", "max"),
-    "raises_rate": checks.optional_flag,
+    "raises_rate": optional_flag,
 }
 
 # Pickles, and PyTorch's list of classes that are safe to load, know these by this module.

@@ -21,12 +21,12 @@ from gradientmail.core.algorithm.tensor_deltas import EPSILON, DeltaSum, TensorD
 
 
 class MergeRule(Protocol):
-    """How one tensor's pseudo-gradients are combined."""
+    """Combines the nodes' pseudo-gradients of one tensor. ``kind`` is the rule's stored name."""
 
     kind: ClassVar[str]
 
     def merge(self, deltas: Any) -> Combination:
-        """Merge the ``TensorDeltas`` of one tensor."""
+        """Return the merge of a ``TensorDeltas``, as pairs of a factor and a tensor to sum."""
         ...
 
 
@@ -37,7 +37,7 @@ class WeightedMean:
     kind: ClassVar[str] = "weighted_mean"
 
     def merge(self, deltas: TensorDeltas) -> Combination:
-        """Merge the deltas of one tensor."""
+        """Return the weighted mean of one tensor's pseudo-gradients."""
         mean = deltas.sum(deltas.mean_factors())
         return ((mean.factor, mean.tensor),)
 
@@ -58,14 +58,17 @@ class Rda:
         option_checks.text("direct_pattern", self.direct_pattern)
 
     def merge(self, deltas: TensorDeltas) -> Combination:
-        """Merge the deltas of one tensor."""
+        """Return the mean direction of one tensor's pseudo-gradients, at their mean norm."""
         if self.direct_pattern in deltas.spec.name.lower():
             return WeightedMean().merge(deltas)
         return at_mean_norm(deltas.sum(deltas.direction_factors()), deltas)
 
 
 def at_mean_norm(direction: DeltaSum, deltas: TensorDeltas) -> Combination:
-    """Scale ``direction`` to the mean norm of the deltas."""
+    """Scale ``direction`` to the weighted mean of the norms of the pseudo-gradients ``deltas``.
+
+    If they cancel, the result is the empty sum, which is zero.
+    """
     if direction.norm <= direction.rounding_error:  # noise must not be scaled up to full length
         return ()
     factor = direction.factor * deltas.mean_norm * deltas.headroom() / max(direction.norm, EPSILON)

@@ -1,4 +1,4 @@
-"""Checks for single options. Each takes an option's name and value, and returns the value to keep.
+"""Checks for single options of a run. They convert numbers such as NumPy's to Python's types.
 
 A bad value raises ``ValueError`` whatever its type is, so that one ``except`` catches them all.
 """
@@ -12,13 +12,14 @@ from numbers import Real
 from typing import Any
 
 type OptionCheck = Callable[[str, Any], Any]
+"""Takes an option's name and value. Returns the value to keep, or raises ``ValueError``."""
 
 LARGEST_COUNT = 2**53
 """An integer option may be at most this large, so that every JSON reader keeps it exact."""
 
 
-def count(*, least: int, optional: bool = False) -> OptionCheck:
-    """Return a check for an integer, which converts NumPy's. An ``optional`` one may be None."""
+def whole_number(*, least: int, optional: bool = False) -> OptionCheck:
+    """Return a check that accepts an integer from ``least`` on, and None if ``optional``."""
     allowed = f"a whole number from {least} to 2**53"
     if optional:
         allowed += " or None"
@@ -37,73 +38,38 @@ def count(*, least: int, optional: bool = False) -> OptionCheck:
     return check
 
 
-def share(name: str, value: object) -> float:
-    """Check for a number in [0, 1)."""
+def fraction(name: str, value: object) -> float:
+    """Return ``value`` as a float, or raise ``ValueError`` unless it is in [0, 1)."""
     number = _float_or_nan(value)
     if not 0 <= number < 1:
         raise ValueError(f"{name}={value!r} is not a finite number at least 0 and below 1")
     return number
 
 
-def positive(name: str, value: object) -> float:
-    """Check for a finite number over 0."""
+def positive_number(name: str, value: object) -> float:
+    """Return ``value`` as a float, or raise ``ValueError`` unless it is finite and over 0."""
     number = _float_or_nan(value)
     if not 0 < number < math.inf:
         raise ValueError(f"{name}={value!r} is not a finite number over 0")
     return number
 
 
-def positive_or(*words: str | None) -> OptionCheck:
-    """Return a check for a finite number over 0, or one of these words."""
-
-    def check(name: str, value: object) -> object:
-        if isinstance(value, str | None) and value in words:
-            return value
-        if not 0 < _float_or_nan(value) < math.inf:
-            allowed = ", ".join(map(repr, words))
-            raise ValueError(f"{name}={value!r} is not a finite number over 0, or one of {allowed}")
-        return _float_or_nan(value)
-
-    return check
-
-
-def optional_flag(name: str, value: object) -> bool | None:
-    """Accept None, and what ``flag`` accepts."""
-    return None if value is None else flag(name, value)
-
-
 def flag(name: str, value: object) -> bool:
-    """Check for True or False."""
+    """Return ``value``, or raise ``ValueError`` unless it is True or False."""
     if not isinstance(value, bool):
         raise ValueError(f"{name}={value!r} is neither True nor False")
     return value
 
 
 def text(name: str, value: object) -> str:
-    """Check for a string."""
+    """Return ``value``, or raise ``ValueError`` unless it is a string."""
     if not isinstance(value, str):
         raise ValueError(f"{name}={value!r} is not a string")
     return value
 
 
-def optional_name(name: str, value: object) -> str | None:
-    """Check for a string that is not empty, or None."""
-    if value is None or (isinstance(value, str) and value):
-        return value
-    raise ValueError(f"{name}={value!r} is neither a name nor None")
-
-
-def option_names(name: str, value: object) -> tuple[str, ...] | None:
-    """Check for the list that ``DiLoCo.auto`` makes, or None."""
-    if value is None:
-        return None
-    if not isinstance(value, (list, tuple)):
-        raise ValueError(f"{name}={value!r} is not a list; call DiLoCo.auto()")
-    return tuple(value)
-
-
 def one_of(*words: str | None) -> OptionCheck:
-    """Return a check for one of these words."""
+    """Return a check that accepts only one of ``words``."""
 
     def check(name: str, value: object) -> object:
         if not isinstance(value, str | None) or value not in words:
@@ -114,7 +80,7 @@ def one_of(*words: str | None) -> OptionCheck:
 
 
 def instance_of(*classes: type) -> OptionCheck:
-    """Return a check for an instance of one of these classes."""
+    """Return a check that accepts only an instance of one of ``classes``."""
 
     def check(name: str, value: object) -> object:
         if not isinstance(value, classes):

@@ -1,4 +1,4 @@
-"""The options of the published design, and how a manifest stores them."""
+"""The options of the published design, and how a run stores them in its manifest."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields
@@ -9,39 +9,40 @@ from gradientmail.core.algorithm.merge_rules import MergeRule, Rda, WeightedMean
 from gradientmail.core.algorithm.partition import ByBytes, Strided
 
 OUTER_LR = 0.7
-"""The default ``outer_lr``."""
+"""The default learning rate of the outer optimizer, which applies the merged pseudo-gradients."""
 PAYLOAD_DTYPES = (None, "F32", "F16", "BF16", "F8_E4M3", "F4")
 """The values of ``delta_dtype`` and ``commit_dtype``.
 
-With ``None``, deltas use each parameter's own dtype, and commits carry only the parameters, without
-an update.
+With ``None``, a pseudo-gradient has its parameter's dtype, and a commit stores only the global
+weights, without their change.
 """
-CHOICES: dict[str, tuple[Any, ...]] = {
+CLASSES_BY_OPTION: dict[str, tuple[Any, ...]] = {
     "merge": (Rda, WeightedMean),
     "partition": (ByBytes, Strided),
 }
 """For each option that takes an instance of one of several classes: those classes."""
 PUBLISHED_CHECKS: dict[str, checks.OptionCheck] = {
-    "sync_every": checks.count(least=1, optional=True),
-    "fragments": checks.count(least=1, optional=True),
-    "in_flight": checks.count(least=1, optional=True),
-    "overlap_steps": checks.count(least=0, optional=True),
-    "mixing": checks.share,
-    "quorum_size": checks.count(least=1),
-    "outer_lr": checks.positive,
-    "outer_momentum": checks.share,
-    "merge": checks.instance_of(*CHOICES["merge"]),
-    "partition": checks.instance_of(*CHOICES["partition"]),
-    "global_batch_size": checks.count(least=1, optional=True),
+    "sync_every": checks.whole_number(least=1, optional=True),
+    "fragments": checks.whole_number(least=1, optional=True),
+    "in_flight": checks.whole_number(least=1, optional=True),
+    "overlap_steps": checks.whole_number(least=0, optional=True),
+    "mixing": checks.fraction,
+    "quorum_size": checks.whole_number(least=1),
+    "outer_lr": checks.positive_number,
+    "outer_momentum": checks.fraction,
+    "merge": checks.instance_of(*CLASSES_BY_OPTION["merge"]),
+    "partition": checks.instance_of(*CLASSES_BY_OPTION["partition"]),
+    "global_batch_size": checks.whole_number(least=1, optional=True),
     "delta_dtype": checks.one_of(*PAYLOAD_DTYPES),
     "commit_dtype": checks.one_of(*PAYLOAD_DTYPES),
     "flush_on_close": checks.flag,
 }
+"""The check for each field of ``PublishedOptions``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedOptions:
-    """What all nodes of a run agree on. ``DiLoCo`` extends this class, and explains each option."""
+    """The published design's options, which all nodes of a run share. ``DiLoCo`` explains each."""
 
     sync_every: int
     fragments: int
@@ -62,33 +63,19 @@ class PublishedOptions:
         """Raise ``ValueError`` for a bad value."""
         for name, check in PUBLISHED_CHECKS.items():
             check(name, getattr(self, name))
-        self._check_together()
-
-    def _check_together(self) -> None:
-        if self.fragments > self.sync_every:
-            raise ValueError(
-                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: "
-                "each step exchanges at most one fragment. Pass fragments=None for a default that "
-                "fits sync_every"
-            )
-        if self.in_flight > self.fragments:
-            limit = "sync_every" if self.fragments == self.sync_every else "fragments"
-            raise ValueError(
-                f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. Pass "
-                "in_flight=None for a default that fits fragments"
-            )
+        check_fragment_counts(self)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the options as a manifest stores them."""
+        """Return the options as the JSON object that a run stores in its manifest."""
         stored = {option.name: getattr(self, option.name) for option in fields(self)}
         return stored | {
-            name: {"kind": stored[name].kind, **asdict(stored[name])} for name in CHOICES
+            name: {"kind": stored[name].kind, **asdict(stored[name])} for name in CLASSES_BY_OPTION
         }
 
     @classmethod
     def from_json(cls, row: Mapping[str, Any]) -> Self:
         """Read what ``to_json`` has written. Raises ``ValueError`` for a bad or unknown option."""
-        return cls(**decode_options(row, PUBLISHED_CHECKS, CHOICES))
+        return cls(**decode_options(row, PUBLISHED_CHECKS, CLASSES_BY_OPTION))
 
     def differences(self, other: Self) -> list[str]:
         """Return one line for each option that differs in ``other``, the run's options."""
@@ -100,16 +87,36 @@ class PublishedOptions:
         ]
 
 
+def check_fragment_counts(options: PublishedOptions) -> None:
+    """Raise ``ValueError`` unless ``in_flight <= fragments <= sync_every``."""
+    if options.fragments > options.sync_every:
+        raise ValueError(
+            f"fragments={options.fragments!r} must be at most sync_every={options.sync_every!r}: "
+            "each step exchanges at most one fragment. Pass fragments=None for a default that "
+            "fits sync_every"
+        )
+    if options.in_flight > options.fragments:
+        limit = "sync_every" if options.fragments == options.sync_every else "fragments"
+        raise ValueError(
+            f"in_flight={options.in_flight!r} must be at most {limit}={options.fragments!r}. Pass "
+            "in_flight=None for a default that fits fragments"
+        )
+
+
 def decode_options(
-    stored: Mapping[str, Any], names: Collection[str], choices: Mapping[str, tuple[Any, ...]]
+    stored: Mapping[str, Any], names: Collection[str], classes: Mapping[str, tuple[Any, ...]]
 ) -> dict[str, Any]:
-    """Return the arguments for a class of options with fields of these ``names``."""
+    """Turn the JSON of a run's options into the keyword arguments of a class of options.
+
+    ``names`` are that class's fields. ``classes`` says which of them take an object, such as a
+    merge rule, and of which classes. Raises ``ValueError`` for a missing or unknown option.
+    """
     _refuse_unknown(stored, set(names))
     for name in ("sync_every", "fragments"):
         if stored.get(name) is None:
             raise ValueError(f"{name} is missing from the algorithm's options")
     return {
-        name: _decode_choice(name, value, choices[name]) if name in choices else value
+        name: _decode_choice(name, value, classes[name]) if name in classes else value
         for name, value in stored.items()
     }
 
@@ -125,7 +132,7 @@ def _decode_choice(name: str, stored: Any, known: tuple[Any, ...]) -> object:
 
 
 def _refuse_unknown(stored: Mapping[str, object], known: set[str], *, prefix: str = "") -> None:
-    """A node that ignored an option would train differently from the others."""
+    """Raise ``ValueError`` for an unknown option: a node that ignored it would train otherwise."""
     unknown = sorted(map(str, stored.keys() - known))
     if unknown:
         listed = ", ".join(f"{prefix}{name[:80]}" for name in unknown[:5])

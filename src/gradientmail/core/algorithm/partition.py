@@ -1,4 +1,4 @@
-"""Assigns parameters to fragments. The result depends only on the schema and the options."""
+"""Assigns parameters to fragments. The same tensors and options give the same result."""
 
 import heapq
 import re
@@ -10,7 +10,7 @@ from gradientmail.core.algorithm import option_checks
 from gradientmail.utils.schema import TensorSpec
 
 type FragmentNames = tuple[tuple[str, ...], ...]
-"""The names of each fragment's tensors, sorted."""
+"""For each fragment, in order, the sorted names of its tensors."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,38 +47,38 @@ class Strided:
 
 
 def partition(
-    schema: Sequence[TensorSpec], how: ByBytes | Strided, fragments: int
+    schema: Sequence[TensorSpec], rule: ByBytes | Strided, fragments: int
 ) -> FragmentNames:
-    """Cut the tensors into at most ``fragments`` parts, none of them empty.
+    """Assign each tensor of ``schema`` to one of at most ``fragments`` fragments, none empty.
 
     ``ByBytes`` takes the tensors from largest to smallest, with ties ordered by name. It puts each
-    into the part that has the fewest bytes so far; on a tie, the lowest index wins.
+    into the fragment that has the fewest bytes so far; on a tie, the lowest index wins.
 
-    ``Strided`` first assigns the blocks, in numerical order, to parts 0, 1, …, P-1, 0, ….
-    It then adds the remaining tensors to those parts as ``ByBytes`` does.
+    ``Strided`` first assigns the blocks, in numerical order, to the fragments in turn.
+    It then adds the remaining tensors as ``ByBytes`` does.
 
     Raises ``ValueError`` for an empty schema, and for a block number that is not an integer.
     """
     if not schema:
         raise ValueError("there is no parameter to split into fragments")
     parts: list[list[str]] = [[] for _ in range(min(fragments, len(schema)))]
-    loads = [0] * len(parts)
+    sizes = [0] * len(parts)
     rest: Iterable[TensorSpec] = schema
-    if isinstance(how, Strided):
-        rest = _place_blocks(schema, how.block_pattern, parts, loads)
-    lightest = [(load, index) for index, load in enumerate(loads)]
-    heapq.heapify(lightest)
+    if isinstance(rule, Strided):
+        rest = _place_blocks(schema, rule.block_pattern, parts, sizes)
+    smallest = [(size, index) for index, size in enumerate(sizes)]
+    heapq.heapify(smallest)
     for spec in sorted(rest, key=lambda spec: (-spec.nbytes, spec.name)):
-        load, index = lightest[0]
+        size, index = smallest[0]
         parts[index].append(spec.name)
-        heapq.heapreplace(lightest, (load + spec.nbytes, index))
+        heapq.heapreplace(smallest, (size + spec.nbytes, index))
     return tuple(tuple(sorted(names)) for names in parts if names)
 
 
 def _place_blocks(
-    schema: Sequence[TensorSpec], block_pattern: str, parts: list[list[str]], loads: list[int]
+    schema: Sequence[TensorSpec], block_pattern: str, parts: list[list[str]], sizes: list[int]
 ) -> list[TensorSpec]:
-    """Place the tensors that belong to a block; return the others."""
+    """Add the tensors of blocks to ``parts``, and their bytes to ``sizes``. Return the others."""
     pattern = re.compile(block_pattern)
     blocks: dict[int, list[TensorSpec]] = defaultdict(list)
     rest = []
@@ -91,7 +91,7 @@ def _place_blocks(
     for turn, number in enumerate(sorted(blocks)):
         index = turn % len(parts)
         parts[index].extend(spec.name for spec in blocks[number])
-        loads[index] += sum(spec.nbytes for spec in blocks[number])
+        sizes[index] += sum(spec.nbytes for spec in blocks[number])
     return rest
 
 

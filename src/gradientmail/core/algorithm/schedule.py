@@ -1,8 +1,8 @@
 """Computes the step at which each round is due, in integer arithmetic.
 
-Round ``r`` exchanges fragment ``r mod P``. The sync interval (period) is the ``H = sync_every``
-steps in which every fragment is exchanged once. Its rounds are evenly spaced, as in streaming
-DiLoCo (arXiv 2501.18512).
+Rounds are numbered from 0, and synchronize the fragments in turn. The sync interval is the
+``sync_every`` steps in which every fragment is synchronized once. Its rounds are evenly spaced, as
+in streaming DiLoCo (arXiv 2501.18512). A fragment's *version* is the number of its commits.
 """
 
 from dataclasses import dataclass
@@ -10,9 +10,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Schedule:
-    """Maps rounds to fragments, versions and due steps, for the sync interval ``sync_every`` (H).
+    """Says which fragment each round synchronizes, and after how many steps the round is due.
 
-    ``fragments`` (P) is the number of fragments that the partition produced, at most H.
+    ``sync_every`` is the sync interval in steps. ``fragments`` is the run's number of fragments,
+    which may be lower than the option of that name.
     """
 
     sync_every: int
@@ -26,27 +27,27 @@ class Schedule:
             )
 
     def fragment(self, round_number: int) -> int:
-        """The fragment that this round exchanges."""
+        """Return the index of the fragment that the round synchronizes."""
         return round_number % self.fragments
 
     def version(self, round_number: int) -> int:
-        """The fragment's version once this round is committed. Its initial version is 0."""
+        """Return how many commits the round's fragment has had once the round is committed."""
         return round_number // self.fragments + 1
 
     def commits(self, fragment: int, last: int) -> int:
-        """The fragment's version once round ``last`` is committed."""
+        """Return how many commits ``fragment`` has had in the rounds from 0 to ``last``."""
         return (last - fragment) // self.fragments + 1
 
     def round_of(self, fragment: int, version: int) -> int:
-        """The round that makes this version of the fragment."""
+        """Return the number of the round that makes the ``version``-th commit of ``fragment``."""
         return (version - 1) * self.fragments + fragment
 
     def due_step(self, round_number: int) -> int:
-        """Steps from the start of the run to the moment this round is due."""
+        """Return after how many steps of a node, counted from the run's start, the round is due."""
         return (round_number + 1) * self.sync_every // self.fragments
 
     def gap(self, round_number: int) -> int:
-        """The number of steps between the previous round and this one, at least 1."""
+        """Return a node's number of steps between the previous round and this one, at least 1."""
         return self.due_step(round_number) - (
             self.due_step(round_number - 1) if round_number else 0
         )
