@@ -150,7 +150,8 @@ def test_pytorchs_sums_do_not_depend_on_its_number_of_threads(count):
             torch.set_num_threads(number)  # on the device's own thread
             try:
                 chunk = chosen.chunk(0, count)
-                return chunk.squares(x), chunk.dot(chunk.read(x), chunk.read(y))
+                left = chunk.read(x)
+                return chunk.dot(left, left), chunk.dot(left, chunk.read(y))
             finally:
                 torch.set_num_threads(before)
 

@@ -65,7 +65,8 @@ def test_the_shortcuts_for_f4_give_the_results_of_decoding(make_backend, size):
     factors = [(0.3, -0.7, 0.0), (1e-3, 2.0, 5.0)]
     found, expected = (each.weighted_sums(tensors, factors) for each in (shortcut, definition))
     assert np.array(found).tobytes() == np.array(expected).tobytes()
-    assert shortcut.squares(tensors[0]) == pytest.approx(definition.squares(tensors[0]), rel=1e-12)
+    squares = np.square(definition.read(tensors[0]), dtype=np.float64).sum()
+    assert device.squares_of_f4(tensors[0]) == pytest.approx(squares, rel=1e-12)
 
 
 def train(backend, dtype):

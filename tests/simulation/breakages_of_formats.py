@@ -64,24 +64,26 @@ def decodes_with_the_scale_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def forgets_the_update(monkeypatch: pytest.MonkeyPatch) -> None:
     """Theta stays where it is, and the update says so."""
+    original = OuterStep.__call__
 
-    def write(self: OuterStep, device: Device, name: str, change: Any) -> bool:
-        old = change.old.theta[name]
-        subtract(device, old, old, change.update[name])
-        return add(device, old, change.update[name], change.new.theta[name])
+    def step(self: OuterStep, device: Device, spec: Any, change: Any) -> bool:
+        original(self, device, spec, change)
+        old = change.old.theta[spec.name]
+        subtract(device, old, old, change.update[spec.name])
+        return add(device, old, change.update[spec.name], change.new.theta[spec.name])
 
-    monkeypatch.setattr(OuterStep, "_write_theta", write)
+    monkeypatch.setattr(OuterStep, "__call__", step)
 
 
 def publishes_the_master(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of what the update leads to."""
-    original = OuterStep._write_theta
+    original = OuterStep.__call__
 
-    def write(self: OuterStep, device: Device, name: str, change: Any) -> bool:
-        original(self, device, name, change)
-        return convert(device, change.new.master(name), change.new.theta[name])
+    def step(self: OuterStep, device: Device, spec: Any, change: Any) -> bool:
+        original(self, device, spec, change)
+        return convert(device, change.new.master(spec.name), change.new.theta[spec.name])
 
-    monkeypatch.setattr(OuterStep, "_write_theta", write)
+    monkeypatch.setattr(OuterStep, "__call__", step)
 
 
 def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,7 @@ class Chunk:
         """
         data, scale = self.encoded(tensor)
         if tensor.dtype == "F4":
-            return self.device.decode_f4(data, scale)[: self.stop - self.start]
+            return _first(self.device.decode_f4(data, scale), self.stop - self.start)
         if tensor.dtype == "F8_E4M3":
             return decode_f8(self.xp, data, _f8_scale(tensor))
         return self.xp.astype(data, self.xp.float32)
@@ -59,11 +59,6 @@ class Chunk:
         if part.dtype == "F4" and part.scale is not None:
             return data, self.device.put(part.scale, "F8_E8M0")
         return data, None
-
-    def squares(self, tensor: Stored) -> float:
-        """Return ``Σ x²`` of the elements. It is finite if and only if they all are."""
-        values = self.read(tensor)
-        return self.dot(values, values)
 
     def weighted_sums(
         self, tensors: Sequence[Stored], factors: Sequence[Sequence[float]]
@@ -105,8 +100,8 @@ class Chunk:
         size = x.shape[0]
         if size >= SMALL:
             end = size // ROW * ROW
-            left = x[:end].reshape(-1, ROW)
-            right = left if y is x else y[:end].reshape(-1, ROW)
+            left = _first(x, end).reshape(-1, ROW)
+            right = left if y is x else _first(y, end).reshape(-1, ROW)
             total = float(self.device.to_numpy(self.xp.vecdot(left, right)).sum(dtype="float64"))
             if end < size:
                 total += self._exact_dot(x[end:], y[end:])
@@ -126,6 +121,11 @@ class Chunk:
         if math.isfinite(self.device.to_numpy(self.xp.sum(x))):
             return True
         return math.isfinite(self.dot(x, x))  # the sum may only have overflowed
+
+
+def _first(x: Array, count: int) -> Array:
+    """Return ``x[:count]``. In PyTorch even a view costs two waits for the interpreter's lock."""
+    return x if x.shape[0] == count else x[:count]
 
 
 def _f8_scale(tensor: Stored) -> float:

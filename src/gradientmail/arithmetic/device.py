@@ -46,7 +46,7 @@ class Device(ABC):
         """Return the elements from ``start`` to ``stop``, for a formula to read and write."""
         return Chunk(self, start, stop)
 
-    # The codecs. NumPy overrides them with faster ones that give the same bytes.
+    # The codecs. A library may override them with faster ones that give the same bytes.
 
     def encode_f4(self, values: Array) -> tuple[Array, Array]:
         """Call ``formats.encode_f4``."""

@@ -44,10 +44,15 @@ def fill(
             return False
         out.scale.cast("f")[0] = f8_scale(max(maxima, default=0.0))
         is_checked = max(maxima, default=0.0) < 2.0**127  # a larger value may round up to infinity
-    is_finite = all(each_chunk(device, write, out.size, is_exact=is_exact))
-    if out.dtype == "F4" and out.scale is not None:
-        return NOT_FINITE_SCALE not in out.scale.tobytes()
-    return is_finite
+    return all(each_chunk(device, write, out.size, is_exact=is_exact)) and has_finite_scales(out)
+
+
+def has_finite_scales(tensor: Stored) -> bool:
+    """Return False for an F4 tensor with a block whose values were not all finite."""
+    if tensor.dtype != "F4" or tensor.scale is None:
+        return True
+    scales = tensor.scale.tobytes()
+    return not any(byte in scales for byte in range(NOT_FINITE_SCALE, 256))
 
 
 def subtract(
@@ -87,8 +92,19 @@ def dot(device: Device, x: Stored, y: Stored) -> float:
 
 
 def sum_of_squares(device: Device, x: Stored) -> float:
-    """Return ``Σ x²`` in float64. It is finite if and only if all elements are."""
-    return sum(each_chunk(device, lambda chunk: chunk.squares(x), x.size), 0.0)
+    """Return ``Σ x²`` in float64. It is finite if and only if all elements are.
+
+    The host measures F4 from its codes, which is less work than to have a device decode them.
+    """
+    from gradientmail.arithmetic.numpy.host import HOST_DEVICE
+
+    def squares(chunk: Chunk) -> float:
+        values = chunk.read(x)
+        return chunk.dot(values, values)
+
+    if x.dtype == "F4" and has_finite_scales(x):
+        return HOST_DEVICE.squares_of_f4(x)
+    return sum(each_chunk(device, squares, x.size), 0.0)
 
 
 def squares_of_each(

@@ -14,10 +14,13 @@ from gradientmail.arithmetic.numpy import codecs
 from gradientmail.arithmetic.numpy.arrays import DTYPES, Values
 from gradientmail.arithmetic.numpy.compiler import COMPILER
 from gradientmail.arithmetic.stored import Stored
+from gradientmail.utils.pool import spread
 from gradientmail.utils.schema import BLOCK
 
 MOST_STACKED = 64
 """A kernel sums at most this many tensors, since their chunks are copied for it."""
+COUNTED = 2**21
+"""The squares of F4 are summed for this many elements at a time, in three bytes for each."""
 
 
 class NumpyLibrary(ArrayLibrary):
@@ -36,19 +39,9 @@ class NumpyLibrary(ArrayLibrary):
 
 
 class HostChunk(Chunk):
-    """Measures and sums F4 without decoding it into an array first."""
+    """Sums F4 without decoding it into an array first."""
 
     device: "Host"
-
-    @override
-    def squares(self, tensor: Stored) -> float:
-        data, scales = self.encoded(tensor)
-        if tensor.dtype != "F4" or scales.max() >= NOT_FINITE_SCALE:
-            return super().squares(tensor)
-        kernels = self.device.compiler.kernels_for(2 * data.size)
-        sums = (kernels or codecs).squares_by_scale(data, scales)[:NOT_FINITE_SCALE]
-        powers = codecs.POWERS[:NOT_FINITE_SCALE]
-        return float(np.einsum("i,i", sums, np.square(powers, dtype=np.float64)))
 
     @override
     def weighted_sums(
@@ -119,6 +112,18 @@ class Host(Device):
     @override
     def encode_f8(self, values: Values, scale: float) -> Values:
         return codecs.encode_f8(values, scale)
+
+    def squares_of_f4(self, tensor: Stored) -> float:
+        """Return the exact ``Σ x²`` of an F4 tensor without decoding it. It must be finite."""
+
+        def count(start: int) -> Values:
+            part = tensor.part(start, min(start + COUNTED, tensor.size))
+            data, scales = (np.frombuffer(buffer or b"", np.uint8) for buffer in part[2:])
+            return (self.compiler.kernels_for(part.size) or codecs).squares_by_scale(data, scales)
+
+        sums = sum(spread(count, range(0, tensor.size, COUNTED)), np.zeros(256))
+        powers = np.square(codecs.POWERS[:NOT_FINITE_SCALE], dtype=np.float64)
+        return float(np.einsum("i,i", sums[:NOT_FINITE_SCALE], powers))
 
 
 HOST_DEVICE = Host()

@@ -23,7 +23,7 @@ LOOK_SECONDS = 0.1
 @cache
 def _exchange_capture_mode() -> Callable[[Any], object]:
     try:
-        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+        return ctypes.PyDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
     except OSError:  # ROCm also calls its devices "cuda"
         return lambda _: None
 

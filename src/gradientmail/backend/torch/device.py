@@ -6,6 +6,7 @@ from typing import Any, override
 
 from gradientmail.arithmetic.accelerator import LEAST_ON_GPU, Accelerator
 from gradientmail.arithmetic.library import Array, ArrayLibrary
+from gradientmail.backend.torch import codecs
 from gradientmail.backend.torch.cuda import Room, recorded, side_stream, to_host, using
 from gradientmail.backend.torch.framework import Tensor, torch
 from gradientmail.utils.buffers import BufferPool
@@ -79,6 +80,10 @@ class TorchDevice(Accelerator):
     @override
     def to_numpy(self, array: Tensor) -> Array:
         return array.numpy()
+
+    @override
+    def encode_f4(self, values: Tensor) -> tuple[Tensor, Tensor]:
+        return codecs.encode_f4(self.xp, values)
 
 
 class CudaDevice(TorchDevice):

@@ -20,8 +20,8 @@ from gradientmail.arithmetic.operations import (
     add,
     clamp,
     combined,
-    convert,
     fill,
+    has_finite_scales,
     subtract,
 )
 from gradientmail.arithmetic.stored import Stored
@@ -112,14 +112,26 @@ class OuterStep:
             chunk.write(master, new_master)
             return fits
 
-        fits = all(each_chunk(device, move, spec.count))
+        def move_with_theta(chunk: Chunk) -> bool:
+            fits = move(chunk)
+            return _write_theta(chunk, name, change) and fits
+
         if theta_is_master(spec, self.commit_dtype):
-            return fits
-        # After a clamped master, theta may be finite: encoding saturates instead of overflowing.
-        if self._write_theta(device, name, change) and fits:
-            return True
-        self._clamp_theta(device, spec, change)
-        return False
+            return all(each_chunk(device, move, spec.count))
+        update = change.update.get(name)
+        if update is not None and update.dtype == "F8_E4M3":  # its scale needs the whole master
+            theta = change.old.theta[name]
+            fits = (
+                all(each_chunk(device, move, spec.count))
+                and subtract(device, master, theta, update, is_exact=True)
+                and add(device, theta, update, change.new.theta[name])
+            )
+        else:
+            fits = all(each_chunk(device, move_with_theta, spec.count, is_exact=True))
+            fits = fits and (update is None or has_finite_scales(update))
+        if not fits:  # after a clamped master, theta may be finite, since encoding saturates
+            self._clamp_theta(device, spec, change)
+        return fits
 
     def moved(self, chunk: Chunk, spec: TensorSpec, change: Transition) -> tuple[Array, Array]:
         """Return a chunk of the new momentum and of the new master."""
@@ -130,16 +142,6 @@ class OuterStep:
         stored = change.old.momentum(spec.name)
         momentum = None if stored is None else chunk.read(stored)
         return nesterov(delta, momentum, master, beta=self.momentum, lr=self.lr)
-
-    def _write_theta(self, device: Device, name: str, change: Transition) -> bool:
-        """Round the master, or encode its change and add that to Θ. Return whether Θ is finite."""
-        master = change.new.master(name)
-        if self.commit_dtype is None:
-            return convert(device, master, change.new.theta[name])
-        theta = change.old.theta[name]
-        update = change.update[name]
-        has_update = subtract(device, master, theta, update, is_exact=True)
-        return has_update and add(device, theta, update, change.new.theta[name])
 
     def _clamp_theta(self, device: Device, spec: TensorSpec, change: Transition) -> None:
         """Clamp the update and theta to their largest finite values.
@@ -156,6 +158,17 @@ class OuterStep:
             )
             add(device, theta, update, change.new.theta[name])
         clamp(device, change.new.theta[name], LARGEST[spec.dtype])
+
+
+def _write_theta(chunk: Chunk, name: str, change: Transition) -> bool:
+    """Round the master, or encode its change and add that to Θ. Return whether Θ is finite."""
+    values = chunk.read(change.new.master(name))
+    if (update := change.update.get(name)) is not None:
+        theta = chunk.read(change.old.theta[name])
+        chunk.write(update, values - theta)
+        values = theta + chunk.read(update)
+    chunk.write(change.new.theta[name], values)
+    return chunk.is_finite(chunk.read(change.new.theta[name]))
 
 
 def write_clamped_update(
