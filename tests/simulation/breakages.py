@@ -19,6 +19,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merging.scaled import ScaledMerge
 from gradientmail.arithmetic.operations import squares_of_each
 from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.merge_rules import WeightedMean
 from gradientmail.core.exchange import layout, payload_cache
 from gradientmail.core.exchange.lease import Lease
 from gradientmail.core.exchange.lease_book import LeaseBook
@@ -198,7 +199,7 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
         return {name: total if math.isfinite(total) else 1.0 for name, total in squares.items()}
 
     monkeypatch.setattr(Collector, "_measure", measure)
-    monkeypatch.setattr(ScaledMerge, "_is_direct", lambda *_: True)  # else no factor is finite
+    monkeypatch.setattr(ScaledMerge, "rule_for", lambda *_: WeightedMean())  # else NaN factors
     monkeypatch.setattr(Merge, "cosine", lambda *_: None)  # nor the cosine
 
 

@@ -394,7 +394,7 @@ class Scalars(torch.nn.Module):
 def test_either_merge_of_one_element_holds(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Version 0.1.0 let the heavier learner decide alone, and may have closed any round."""
     if version == "0.1.0":
-        monkeypatch.setattr(merge.Merge, "_is_direct", lambda _, spec: "embed" in spec.name)
+        monkeypatch.setattr(merge.Merge, "rule_for", lambda self, _: self.rule)
 
     async def main() -> Objects:
         world = World(DiLoCo(sync_every=4, fragments=1, quorum_size=2), seed=3)

@@ -9,6 +9,7 @@ from typing import override
 from gradientmail.algorithm.merging.summing import coefficients
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
 from gradientmail.core.algorithm.tensor_deltas import EPSILON, NOISE, Delta, TensorDeltas
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec
@@ -103,11 +104,12 @@ class ScaledMerge(Merge):
         return min(max(mean, -1.0), 1.0)
 
     @override
-    def _deltas_of(self, spec: TensorSpec, spare: Stored | None) -> ScaledDeltas:
+    def deltas_of(self, spec: TensorSpec, spare: Stored | None) -> ScaledDeltas:
         return ScaledDeltas(self, spec, spare)
 
     @override
-    def _is_direct(self, spec: TensorSpec) -> bool:
-        """A sum needs no direction, so it also suits a tensor of one element."""
-        is_scalar = super()._is_direct(spec) and self.rule.kind != "sum"
-        return is_scalar or spec.name in self.averaged
+    def rule_for(self, spec: TensorSpec) -> MergeRule:
+        """A buffer gets the weighted mean. A sum needs no direction, so it suits any parameter."""
+        if spec.name in self.averaged:
+            return WeightedMean()
+        return self.rule if self.rule.kind == "sum" else super().rule_for(spec)

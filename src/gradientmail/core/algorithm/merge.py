@@ -20,7 +20,7 @@ from gradientmail.utils.schema import TensorSpec
 
 
 def contribution_weight(tokens: int, steps: int) -> float:
-    """``tokens² / steps``, or 0 for a contribution without tokens or without steps."""
+    """Return the weight of a node's pseudo-gradient: ``tokens² / steps``, or 0 if either is 0."""
     return tokens * tokens / steps if steps > 0 and tokens > 0 else 0.0
 
 
@@ -35,7 +35,7 @@ class Merge:
     deltas: Sequence[Delta]
     device: Device
     take: Take
-    """Supplies the accumulator of each tensor."""
+    """Allocates the buffer in which a tensor's pseudo-gradients are summed."""
 
     def run(
         self,
@@ -43,34 +43,39 @@ class Merge:
         use: Callable[[TensorSpec, Combination], object],
         spare: Mapping[str, Stored] | None = None,
     ) -> Mapping[str, float]:
-        """Pass each merged tensor to ``use``, on any thread. Return the argument of ``cosine``.
+        """Merge each tensor in ``specs``, and pass the result to ``use``, on any thread.
 
-        A tensor that has an F32 tensor in ``spare`` is summed there, which saves a buffer.
+        Returns, by name, each tensor's part of ``Σ uᵢ·uⱼ``, from which ``cosine`` is computed.
+        ``spare`` may offer an F32 tensor for each name, which is overwritten to save a buffer.
         """
 
         def merge_tensor(spec: TensorSpec) -> float:
-            deltas = self._deltas_of(spec, spare.get(spec.name) if spare else None)
-            rule = WeightedMean() if self._is_direct(spec) else self.rule
-            merged = rule.merge(deltas) if deltas.norms else ()
+            deltas = self.deltas_of(spec, spare.get(spec.name) if spare else None)
+            merged = self.rule_for(spec).merge(deltas) if deltas.norms else ()
             use(spec, merged)
             return deltas.pair_products()
 
         return each_tensor(merge_tensor, specs)
 
     def cosine(self, products: Mapping[str, float]) -> float | None:
-        """The deltas' mean cosine, given each tensor's part of ``Σ uᵢ·uⱼ``; None for one delta."""
+        """Return the pseudo-gradients' mean cosine, given the result of ``run``; None for one."""
         learners = len(self.deltas)
         if learners < 2:
             return None
         mean = math.fsum(products.values()) / (learners * (learners - 1))
         return min(max(mean, -1.0), 1.0)
 
-    def _deltas_of(self, spec: TensorSpec, spare: Stored | None) -> TensorDeltas:
+    def deltas_of(self, spec: TensorSpec, spare: Stored | None) -> TensorDeltas:
+        """Return one tensor's pseudo-gradients, as its rule gets them. A subclass may add to them.
+
+        Their first sum may be written into ``spare``.
+        """
         return TensorDeltas(spec, self.deltas, self.device, self.take, spare)
 
-    def _is_direct(self, spec: TensorSpec) -> bool:
-        """Whether a tensor gets the weighted mean in place of the rule, since it has one element.
+    def rule_for(self, spec: TensorSpec) -> MergeRule:
+        """Return the rule that merges one tensor. A subclass may choose another.
 
-        Its direction is just its sign, so under RDA the weights alone would decide the merged sign.
+        A tensor of one element gets the weighted mean. Its direction is just its sign, so a rule
+        that averages directions would let the nodes' weights alone decide the merged sign.
         """
-        return spec.count == 1
+        return WeightedMean() if spec.count == 1 else self.rule

@@ -51,16 +51,16 @@ class FragmentState:
     outer: Mapping[str, Stored]
 
     def momentum(self, name: str) -> Stored | None:
-        """The fp32 momentum of a parameter, None for zero."""
+        """Return a parameter's fp32 momentum, or None if it is zero because none is stored."""
         return self.outer.get(f"momentum.{name}")
 
     def read_momentum(self, chunk: Chunk, name: str) -> Array:
-        """A chunk of a parameter's momentum, also if that is zero."""
+        """Return a chunk of a parameter's momentum, or zeros if none is stored."""
         momentum = self.momentum(name)
         return combined(chunk, ()) if momentum is None else chunk.read(momentum)
 
     def master(self, name: str) -> Stored:
-        """The parameter as the outer step reads it: its fp32 master, or theta."""
+        """Return a parameter's unrounded fp32 value, or the parameter if none is stored."""
         return self.outer.get(f"master.{name}", self.theta[name])
 
 
@@ -93,7 +93,7 @@ class OuterStep:
     commit_dtype: str | None
 
     def __call__(self, device: Device, spec: TensorSpec, change: Transition) -> bool:
-        """Write one parameter's momentum and master, then its update and Θ.
+        """Write one parameter's new momentum, master, update and value into ``change``.
 
         Values that overflow their dtype are clamped, so finite contributions never make parameters
         infinite. Returns False if any were.
@@ -134,7 +134,7 @@ class OuterStep:
         return fits
 
     def moved(self, chunk: Chunk, spec: TensorSpec, change: Transition) -> tuple[Array, Array]:
-        """Return a chunk of the new momentum and of the new master."""
+        """Return a chunk of a parameter's new momentum and master. Subclasses may override it."""
         delta = combined(chunk, change.deltas[spec.name])
         master = chunk.read(change.old.master(spec.name))
         if change.final:
@@ -189,5 +189,5 @@ def apply_update(
     update: Mapping[str, Stored],
     out: Mapping[str, Stored],
 ) -> None:
-    """Write ``theta + update`` into ``out``. Every node gets the same bytes."""
+    """Add a commit's ``update`` to the parameters ``theta``, into ``out``, alike on every node."""
     each_tensor(lambda x: add(device, theta[x.name], update[x.name], out[x.name]), specs)

@@ -26,10 +26,11 @@ class Delta:
     squares: Mapping[str, float]
     """The sum of squares of each tensor."""
     weight: float
+    """How much it counts in the merge, relative to the round's other pseudo-gradients."""
 
     @cached_property
     def norm(self) -> float:
-        """The norm over all tensors."""
+        """The Euclidean norm of the pseudo-gradient, over all of its tensors."""
         return math.sqrt(math.fsum(self.squares.values()))
 
 
@@ -87,7 +88,7 @@ class TensorDeltas:
         return [share / max(norm, EPSILON) for share, norm in pairs]
 
     def headroom(self) -> float:
-        """Return a factor just below 1 if rounding up might give infinity, and otherwise 1."""
+        """Return the factor that keeps a merged tensor finite: 1, or less near fp32's limit."""
         return 1.0 - (self.learners + 4) * NOISE if self.mean_norm >= 2.0**127 else 1.0
 
     def sum(self, factors: Sequence[float]) -> DeltaSum:

@@ -44,13 +44,13 @@ class PayloadCache:
     compressed: bool = False
     """Whether payloads are written with zstd."""
     timed: Callable[[_Downloading, int], _Downloading] = _untimed
-    """Wraps each download to time it. It also gets the uncompressed size."""
+    """Wraps each download to time it, given the download and the uncompressed size in bytes."""
     _held: WeakValueDictionary[str, Payload] = field(default_factory=WeakValueDictionary)
 
     async def seal(
         self, unsealed: PayloadBuffer, key_of: Callable[[str, str], str], take: Take | None = None
     ) -> Sealed:
-        """Compress if asked to, hash, and make the key: ``key_of(sha256, ext)``.
+        """Compress and hash a payload for ``store``, under the key ``key_of(sha256, ext)``.
 
         The payload must be complete. If given, ``take`` supplies the buffers for compression.
         """
@@ -59,7 +59,7 @@ class PayloadCache:
     def hold_unstored(
         self, unsealed: PayloadBuffer, key_of: Callable[[str, str], str], digest: str
     ) -> Payload:
-        """Hold a payload under ``digest`` without storing it."""
+        """Cache a payload that is not uploaded, under the key ``key_of(digest, ext)``."""
         ref = Ref(key_of(digest, layout.RAW_EXT), digest, unsealed.buffer.nbytes)
         payload = self.hold(ref, unsealed.buffer, unsealed.layout)
         payload.is_exclusive = True
@@ -100,13 +100,13 @@ class PayloadCache:
         else:
             raise PayloadCorrupt(f"{sealed.ref.key} is damaged, and cannot be replaced")
         payload = self.hold(sealed.ref, sealed.buffer, sealed.layout)
-        payload.is_exclusive = all(ended() for ended in sealed.shown)
+        payload.is_exclusive = all(ended() for ended in sealed.upload_releases)
         return payload
 
     async def _put(self, sealed: Sealed) -> bool:
         """Upload the payload; return whether this call created the object."""
         view, ended = show(sealed.stored)
-        sealed.shown.append(ended)
+        sealed.upload_releases.append(ended)
         storing = self.mailbox.put_if_absent(sealed.ref.key, view)
         del view  # from here on only the store refers to it, which ``ended`` reports
         return await storing
@@ -122,7 +122,7 @@ class PayloadCache:
         return stored is not None
 
     def hold(self, ref: Ref, buffer: memoryview, payload_layout: PayloadLayout) -> Payload:
-        """Remember a payload that was made here instead of fetched."""
+        """Cache a payload that this node has made, so that ``fetch`` need not download it."""
         payload = Payload(ref, buffer, payload_layout.slots)
         self._held[ref.key] = payload
         return payload
@@ -162,7 +162,7 @@ class PayloadCache:
     async def open(
         self, stored: memoryview, ref: Ref, payload_layout: PayloadLayout, take: Take
     ) -> Payload:
-        """Check downloaded bytes against their ``ref`` and layout, and hold them."""
+        """Return downloaded bytes as a cached payload. Raises ``PayloadCorrupt`` like ``fetch``."""
         payload = await self.offload(_open, stored, ref, payload_layout, take)
         self._held[ref.key] = payload
         return payload

@@ -16,12 +16,12 @@ class Payload:
     buffer: memoryview
     slots: Mapping[str, Slot]
     squares: Mapping[str, float] | None = None
-    """Each tensor's sum of squares, if that was computed when the payload was made."""
+    """Each tensor's sum of squares by name, or None if they have not been computed."""
     is_exclusive: bool = False
-    """Whether this process made the buffer and the store holds no view of it."""
+    """Whether the buffer may be overwritten: this process made it, and no mailbox reads it."""
 
     def data(self, name: str) -> memoryview:
-        """The bytes of one tensor."""
+        """Return a view of the bytes of the tensor ``name``."""
         slot = self.slots[name]
         return self.buffer[slot.start : slot.stop]
 
@@ -32,10 +32,12 @@ class Sealed:
 
     ref: Ref
     buffer: memoryview
+    """The uncompressed bytes."""
     stored: memoryview
+    """The bytes to upload, which ``ref`` describes."""
     layout: PayloadLayout
-    shown: list[Callable[[], bool]] = field(default_factory=list)
-    """One function per upload attempt. Each returns whether the store has released the bytes."""
+    upload_releases: list[Callable[[], bool]] = field(default_factory=list)
+    """For each upload attempt, a function that says whether the mailbox has released the bytes."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,6 +48,6 @@ class PayloadBuffer:
     layout: PayloadLayout
 
     def data(self, name: str) -> memoryview:
-        """The bytes of one tensor."""
+        """Return a view of the bytes of the tensor ``name``."""
         slot = self.layout.slots[name]
         return self.buffer[slot.start : slot.stop]
