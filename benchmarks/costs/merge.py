@@ -28,7 +28,7 @@ from gradientmail.core.exchange.records import Beat
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.core.running_node import Executors
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.records import Exchange, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedSnapshot
 from gradientmail.node.run import read_run
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.buffers import HOST
@@ -56,7 +56,7 @@ def new_run(width: int, deltas: int) -> tuple[gm.MemoryMailbox, int]:
 
 async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
     """Put random deltas into all rounds."""
-    exchange = Exchange(mailbox)
+    exchange = ExtendedExchange(mailbox)
     payloads = PayloadCache(mailbox, offload=inline, take=HOST.take)
     random = np.random.default_rng(0)
     run = read_run(await exchange.manifest())

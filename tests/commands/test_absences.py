@@ -25,13 +25,13 @@ from gradientmail.features.departures.keys import (
 from gradientmail.features.departures.node_histories import histories_of, successors_of
 from gradientmail.features.departures.records import Departure, write_departure
 from gradientmail.features.job.keys import stop_key
-from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest
 
 TOKEN = "0" * 16
 
 
 def depart(learner, reason, detail="", run_id=None):
-    exchange = Exchange(gm.FilesystemMailbox("run"))
+    exchange = ExtendedExchange(gm.FilesystemMailbox("run"))
     manifest = ExtendedManifest.from_bytes(Path("run", layout.MANIFEST).read_bytes())
     exchange.run_id = run_id or manifest.run_id
     departure = Departure(learner, reason, 3, TOKEN, detail, time.time() - 600)

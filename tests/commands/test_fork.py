@@ -17,7 +17,7 @@ from gradientmail.algorithm.resolved import read_options
 from gradientmail.commands.base import run_option
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.run import recipe_of
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
 THIN = {"commit_dtype": "BF16", "full_every": 4}
@@ -139,7 +139,7 @@ def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     async def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(Exchange, "create_manifest", full)
+    monkeypatch.setattr(ExtendedExchange, "create_manifest", full)
     assert cli("fork run new").status == 1
     assert [path for path in Path("new").rglob("*") if path.is_file()] == []
 

@@ -17,7 +17,7 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.runs.summary import read_summary
 from gradientmail.features.departures.causes import Cause
 from gradientmail.features.departures.reporting import DepartureReporter, DepartureWriter
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 NOTICED_SECONDS = 200
 """A lease lasts for 120 s after a heartbeat. Others see that heartbeat up to a minute late."""
@@ -78,7 +78,7 @@ class Machine:
 
 async def look(world):
     """The status, each node's state, and the problems and notices."""
-    exchange = Exchange(world.archive)
+    exchange = ExtendedExchange(world.archive)
     status = await read_status(exchange, await find_run(exchange, ""), now())
     states = {node.learner: node.state for node in status.learners}
     return status, states, problems_of(status, now())
@@ -186,7 +186,7 @@ def test_a_killed_node_is_never_called_slow_and_is_not_forgotten_with_its_lease(
         await world.archive.delete(world.archive.now("leases/b/"))  # as after an hour
         (problem,) = (await look(world))[2]
         assert "No heartbeat from b" in problem.text
-        summary = await read_summary(Exchange(world.archive), now())
+        summary = await read_summary(ExtendedExchange(world.archive), now())
         assert (summary.nodes, summary.absent) == (("a",), {"silent": 1})
         await a.end()
 

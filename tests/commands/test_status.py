@@ -18,7 +18,7 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.core.exchange import layout
 from gradientmail.features.job.keys import stop_key
 from gradientmail.features.sharding.catalog import Catalog, CatalogEntry, DataDescription
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_status_reads_the_records_and_leases_of_real_nodes():
         await asyncio.gather(a.train(20), b.train(20), c.train(20))
         await c.kill()
         await asyncio.gather(a.train(300), b.train(300))
-        exchange = Exchange(world.archive)
+        exchange = ExtendedExchange(world.archive)
         now = a.clock.wall()
         status = await read_status(exchange, await find_run(exchange, ""), now)
         await asyncio.gather(a.kill(), b.kill())

@@ -19,7 +19,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import Beat
 from gradientmail.features.departures.keys import JournalKey, journal_key
 from gradientmail.features.job.keys import STOPS, parse_stop_key, stop_key
-from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest
 
 
 def requests():
@@ -47,7 +47,7 @@ def test_all_learners_end_at_the_same_round(when, latency):
         await asyncio.gather(*(node.join() for node in nodes))
         lives = asyncio.gather(*map(life, nodes))
         await asyncio.sleep(40)
-        exchange = Exchange(world.store.view())
+        exchange = ExtendedExchange(world.store.view())
         said = await stop(exchange, await find_run(exchange, ""), **when)
         await lives
         return said, [node.learner for node in nodes]

@@ -22,7 +22,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.features.job.keys import OUT
 from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.metrics.fields import mean_loss
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),
@@ -48,7 +48,7 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             poller = own.node.poller
             observe = own.node.poller.observe_leases
             poller.observe_leases = lambda keys: observe([x for x in keys if OUT not in x])
-        exchange = Exchange(world.store.view())
+        exchange = ExtendedExchange(world.store.view())
         name = own.settings.learner
         for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):
             before = len(records(world.archive))
@@ -122,7 +122,7 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
     assert last["samples"] - first["samples"] == 8 * steps
 
     async def look():
-        exchange = Exchange(world.archive)
+        exchange = ExtendedExchange(world.archive)
         return await read_status(exchange, await find_run(exchange, ""), 0.0)
 
     status = asyncio.run(look())

@@ -26,7 +26,7 @@ from gradientmail.features.admission import admission
 from gradientmail.integrations.common import sweep
 from gradientmail.integrations.launch import trainings
 from gradientmail.integrations.lightning import GradientMailCallback as LightningCallback
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 def start_process(monkeypatch):
@@ -172,7 +172,7 @@ def test_passing_finished_trials_reads_each_a_few_times(monkeypatch, seed):
     for_epochs(transformers, 1)
     for number in range(1, 40):
         shutil.copytree(f"{RUN}/trial-0", f"{RUN}/trial-{number}")
-    stored = asyncio.run(sweep._read_trial(Exchange(gm.open_mailbox(RUN)), 0)).job
+    stored = asyncio.run(sweep._read_trial(ExtendedExchange(gm.open_mailbox(RUN)), 0)).job
     job = replace(stored, settings=stored.settings | {"other.trainer.seed": str(seed)})
     start_process(monkeypatch)
     reads = []

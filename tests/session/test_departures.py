@@ -23,7 +23,7 @@ from gradientmail.commands.runs.learners import read_fleet
 from gradientmail.core.exchange import layout
 from gradientmail.features.departures.keys import DEPARTURES, JOURNAL
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest
 from gradientmail.session import main_worker
 
 RUN = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=10**6)
@@ -42,7 +42,7 @@ def fail(folder, name, error):
 
 def recorded(folder):
     """The reason and the detail of each node that is away."""
-    exchange = Exchange(gm.FilesystemMailbox(folder))
+    exchange = ExtendedExchange(gm.FilesystemMailbox(folder))
     exchange.run_id = ExtendedManifest.from_bytes(Path(folder, layout.MANIFEST).read_bytes()).run_id
     found = asyncio.run(read_fleet(exchange, leases=())).absences
     return {name: (each.reason, each.detail) for name, each in found.items()}

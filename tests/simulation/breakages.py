@@ -47,9 +47,9 @@ from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.learner import ExtendedLearner
-from gradientmail.node.records import Exchange, ExtendedRound, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedRound, ExtendedSnapshot
 from gradientmail.node.run import ExtendedRun
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
@@ -83,12 +83,12 @@ class Breakage:
 
 
 def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
+    async def commit(self: ExtendedExchange, record: ExtendedRound) -> ExtendedRound:
         await self.mailbox.delete([layout.round_key(record.round)])
         await self.mailbox.put_if_absent(layout.round_key(record.round), record.to_bytes())
         return record
 
-    monkeypatch.setattr(Exchange, "commit", commit)
+    monkeypatch.setattr(ExtendedExchange, "commit", commit)
 
 
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -317,13 +317,13 @@ _running: set[asyncio.Task[None]] = set()
 
 
 def claims_before_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Exchange.commit
+    original = ExtendedExchange.commit
 
-    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
+    async def commit(self: ExtendedExchange, record: ExtendedRound) -> ExtendedRound:
         await self.claim(record.round + 1, 1, record.participants[0].learner)
         return await original(self, record)
 
-    monkeypatch.setattr(Exchange, "commit", commit)
+    monkeypatch.setattr(ExtendedExchange, "commit", commit)
 
 
 class Forgetful(str):
@@ -430,13 +430,13 @@ def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _commits(change: Callable[[ExtendedRound], ExtendedRound]) -> Patch:
-    original = Exchange.commit
+    original = ExtendedExchange.commit
 
-    async def commit(self: Exchange, record: ExtendedRound) -> ExtendedRound:
+    async def commit(self: ExtendedExchange, record: ExtendedRound) -> ExtendedRound:
         return await original(self, change(record))
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(Exchange, "commit", commit)
+        monkeypatch.setattr(ExtendedExchange, "commit", commit)
 
     return patch
 
@@ -451,7 +451,7 @@ def names_another_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leaves_before_the_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RunningNode, "_await_last_round", _nothing)
+    monkeypatch.setattr(JobNode, "_await_last_round", _nothing)
 
 
 def leaves_without_a_seal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.syncer import deltas, versions
 from gradientmail.core.syncer.aggregation import collector, update_rule
 from gradientmail.features.recipes import rule
-from gradientmail.node.joiner import Joiner
+from gradientmail.node.joiner import JobJoiner
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
 
@@ -170,12 +170,12 @@ def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def creates_a_run_without_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Joiner._create
+    original = JobJoiner._create
 
-    async def create(self: Joiner, draft: Any) -> Any:
+    async def create(self: JobJoiner, draft: Any) -> Any:
         return await original(self, replace(draft, averaged=frozenset()))
 
-    monkeypatch.setattr(Joiner, "_create", create)
+    monkeypatch.setattr(JobJoiner, "_create", create)
 
 
 F4 = replace(TWO, delta_dtype="F4", commit_dtype="F4")

@@ -10,7 +10,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.features.metrics.keys import EVALUATIONS_ALL
 from gradientmail.features.sharding import claims
 from gradientmail.features.sharding.keys import CURSORS
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
@@ -31,13 +31,13 @@ def stores(prefix, **members):
 
 
 def fails_its_first_commit(monkeypatch):
-    commit = Exchange.commit
+    commit = ExtendedExchange.commit
 
     async def fail_once(self, record):
-        monkeypatch.setattr(Exchange, "commit", commit)
+        monkeypatch.setattr(ExtendedExchange, "commit", commit)
         raise KeyError(record.round)
 
-    monkeypatch.setattr(Exchange, "commit", fail_once)
+    monkeypatch.setattr(ExtendedExchange, "commit", fail_once)
 
 
 def skips_a_position(monkeypatch):

@@ -17,7 +17,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest, ExtendedSnapshot
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory
@@ -40,7 +40,7 @@ async def _store(
 async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool) -> list[str]:
     """What the store tells of a run's first snapshot."""
     store = RecordingMailbox(backend=BACKEND, now=lambda: 0.0)
-    exchange = Exchange(store)
+    exchange = ExtendedExchange(store)
     payloads = PayloadCache(store, offload=inline, take=memory, compressed=compressed)
     algorithm = DiLoCo(sync_every=1, fragments=1, in_flight=1, delta_dtype=dtype)
     fragment = cut_into_fragments(SCHEMA, algorithm)[0]

@@ -36,7 +36,12 @@ from gradientmail.features.sharding.cursors import Cursor, read_cursor
 from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedRound, ExtendedSnapshot
+from gradientmail.node.records import (
+    ExtendedExchange,
+    ExtendedManifest,
+    ExtendedRound,
+    ExtendedSnapshot,
+)
 from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.utils.clock import at_once
 from gradientmail.verification import INVARIANTS, Violation
@@ -264,7 +269,7 @@ class RecordingMailbox(MemoryMailbox):
         self.run = read_run(ExtendedManifest.from_bytes(data))
         self._run_id = self.run.manifest.run_id
         self._commits = CommitChecker(
-            self.run, Exchange(self), self._backend, self._report_violation
+            self.run, ExtendedExchange(self), self._backend, self._report_violation
         )
         if self.run.averaged != self._averaged:
             self.report("manifest", layout.MANIFEST, f"buffers are {sorted(self.run.averaged)}")

@@ -33,9 +33,9 @@ from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding, bound
 from gradientmail.node.counting import Counting
-from gradientmail.node.joiner import Joiner, Request
+from gradientmail.node.joiner import JobJoiner, Request
 from gradientmail.node.learner import ExtendedLearner
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.session.main_worker import LEAVE_SECONDS
@@ -106,7 +106,7 @@ class SimulatedNode:
     backend: Backend | None = None
     busy: float = 0.0
     """The seconds that the present call of ``step`` has taken. A backend may add to them."""
-    life: RunningNode = field(init=False)
+    life: JobNode = field(init=False)
     node: TrainingSyncer = field(init=False)
     shared_state: ExtendedSharedState = field(init=False)
     learner: ExtendedLearner = field(init=False)
@@ -133,7 +133,9 @@ class SimulatedNode:
         shared_state.posted = self.posted
         self.shared_state = shared_state
         executors = Executors(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
-        joiner = Joiner(self.mailbox, self.settings, backend, shared_state, executors, self._tell)
+        joiner = JobJoiner(
+            self.mailbox, self.settings, backend, shared_state, executors, self._tell
+        )
         self._connection = joiner.connection
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
         learner = partial(ExtendedLearner, now=self._now, cpu_time=lambda: 0.0, blocks=False)

@@ -19,7 +19,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
 
@@ -52,7 +52,7 @@ class Store(FrozenMailbox):
 
 
 async def history_of(mailbox):
-    exchange = Exchange(mailbox)
+    exchange = ExtendedExchange(mailbox)
     return await read_history(exchange, await find_run(exchange, ""), "")
 
 
@@ -145,7 +145,7 @@ def test_a_command_slows_down_for_a_throttled_store_and_gives_up_on_a_dead_one(c
 
 def test_the_commands_name_unreadable_objects_and_show_the_rest():
     async def main():
-        exchange = Exchange(store)
+        exchange = ExtendedExchange(store)
         status = await read_status(exchange, await find_run(exchange, ""), 0)
         return await verify(store), await history_of(store), status
 
@@ -178,6 +178,6 @@ def test_the_payloads_of_a_record_that_comes_back_are_checked(times):
 
 @pytest.mark.parametrize("on_get", [rotten(*range(50)), rotten(NEWEST, NEWEST - 1, times=20)])
 def test_joining_skips_unreadable_old_records_and_waits_for_needed_ones(on_get):
-    progress = CommitLog(Exchange(retrying(Store(on_get))), 2)
+    progress = CommitLog(ExtendedExchange(retrying(Store(on_get))), 2)
     run_virtual(progress.catch_up, limit_seconds=3600)
     assert progress.latest.round == NEWEST

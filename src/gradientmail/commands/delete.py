@@ -27,7 +27,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events.advice import advised
 from gradientmail.events.base import shown_learners
 from gradientmail.features.admission.liveness import Liveness
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -95,7 +95,7 @@ def _refuse(alive: list[str], url: str) -> None:
         )
 
 
-async def _confirm(exchange: Exchange, url: str) -> bool:
+async def _confirm(exchange: ExtendedExchange, url: str) -> bool:
     """Show the run, and ask."""
     now = time.time()
     cells = cells_of(await read_summary(exchange, now), now)

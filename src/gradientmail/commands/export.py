@@ -42,7 +42,7 @@ from gradientmail.events.advice import option
 from gradientmail.events.base import counted, shown_names
 from gradientmail.features.model_state import model_files
 from gradientmail.features.model_state.stored_state import StoredState
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
 from gradientmail.upgrade.statistics import missing_statistics
 from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
@@ -120,7 +120,7 @@ async def export_model(
 
 
 async def _export(
-    exchange: Exchange,
+    exchange: ExtendedExchange,
     found: ExtendedRun,
     commits: CommittedModel,
     out: Path,

@@ -30,7 +30,7 @@ from gradientmail.integrations.common.sweep import is_sweep_unfinished
 from gradientmail.mailbox.description import check_new_run, description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import matching_run, read_run
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.lateness import is_unfinished
@@ -320,12 +320,12 @@ def _level(arguments: argparse.Namespace) -> int:
     return {0: STORY, 1: logging.INFO}.get(arguments.verbose, logging.DEBUG)
 
 
-async def _checked_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> Exchange:
+async def _checked_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> ExtendedExchange:
     """Open the store. Raise if it cannot be reached, or holds a run with other options."""
     store = await asyncio.to_thread(open_with_key, url, customer_key())
     if description_of(store).kind == "memory":
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")
-    exchange = Exchange(with_few_retries(store))
+    exchange = ExtendedExchange(with_few_retries(store))
     manifest = await find_manifest(exchange)
     if manifest is None and not is_sweep:
         await check_new_run(store)
@@ -335,7 +335,7 @@ async def _checked_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> Ex
     return exchange
 
 
-async def _passed_stops(exchange: Exchange) -> set[str]:
+async def _passed_stops(exchange: ExtendedExchange) -> set[str]:
     """Return the requests of ``gradientmail stop`` that a node would ignore if it joined now."""
     manifest = await exchange.manifest()
     if manifest is None:

@@ -1,15 +1,13 @@
 """How a node joins or creates a run.
 
-``join`` runs on the training thread, and awaits only ``Executors.call``. In a session that call
-blocks, so the training thread needs no event loop.
+The coroutines here run on the training thread, and await only ``Executors.call``. In a session that
+call blocks, so the training thread needs no event loop.
 """
-
-# ruff: noqa: ARG002 - the steps take what a subclass needs
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, final
 
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.core.algorithm.options import PublishedOptions
@@ -32,7 +30,6 @@ from gradientmail.core.running_node import Executors, RunningNode
 from gradientmail.core.syncer.commit_reader import CommitReader
 from gradientmail.core.syncer.connection import NodeConnection
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.facts import Observe
 from gradientmail.core.syncer.measurements import Measurements
 from gradientmail.core.syncer.memory import Memory
 from gradientmail.core.syncer.plugins import Plugins
@@ -51,14 +48,13 @@ from gradientmail.utils.clock import inline
 from gradientmail.utils.slices import stored_schema
 
 
+@final
 class Joiner:
-    """Joins or creates a run, loads its global weights, and starts the node's learner and syncer.
+    """The steps by which a node creates or finds a run, loads its weights, and starts to train.
 
-    A subclass plugs features in, by extending the steps of ``join``. If that fails or is cancelled,
-    call ``connection.leave`` to clean up.
+    ``join`` takes them in order. A node with features calls the same steps itself, and does its own
+    work between them. If a step fails or is cancelled, call ``connection.leave`` to clean up.
     """
-
-    _exchange_type = Exchange
 
     def __init__(
         self,
@@ -68,10 +64,17 @@ class Joiner:
         shared_state: SharedState,
         executors: Executors,
         emit: Callable[[Event], None],
+        *,
+        through: Mailbox | None = None,
+        exchange_type: type[Exchange] = Exchange,
     ) -> None:
-        """``backend`` is that of the model. Nothing is read or written yet."""
+        """Nothing is read or written yet.
+
+        ``backend`` is that of the model. If ``through``, a wrapper of ``store``, is given, every
+        request and every retry goes through it.
+        """
         self._store = store
-        self._settings = settings
+        self.settings = settings
         self._backend = backend
         self._pool = backend.pool()
         self._shared_state = shared_state
@@ -79,7 +82,7 @@ class Joiner:
         self._clock = executors.clock
         self._emit = emit
         self.connection = NodeConnection(
-            self._wrapped(store),
+            store if through is None else through,
             settings,
             shared_state,
             clock=executors.clock,
@@ -87,16 +90,18 @@ class Joiner:
             hashing=executors.hashing,
             take=self._pool.take,
             emit=emit,
-            exchange_type=self._exchange_type,
+            exchange_type=exchange_type,
         )
         self._exchange = self.connection.exchange
         self._payloads = self.connection.payloads
-        self._memory = Memory(self._pool.take)
-        self._overflow = self._memory
+        self.memory = Memory(self._pool.take)
+        """Becomes ``Context.memory``. Replace it, if at all, before any weights are copied."""
+        self.overflow = self.memory
+        """Becomes ``Context.overflow``."""
         self.has_created = False
         """Whether this node has created the run."""
-        self._at_hand: dict[int, Payload] = {}
-        """By fragment, the payloads that this node need not download.
+        self.at_hand: dict[int, Payload] = {}
+        """By fragment, the payloads that this node holds already, and so need not download.
 
         The payload cache holds only weak references, so these keep them alive.
         """
@@ -104,89 +109,105 @@ class Joiner:
     async def join(self, parameters: Parameters, wanted: PublishedOptions) -> RunningNode:
         """Create the run, or load its newest commits into the model. Return the running node.
 
+        Raises ``SchemaMismatch`` or ``RunConfigMismatch`` if the run has other tensors or options.
         An existing run is checked before any write. So a node that cannot join replaces no running
         one that has its name.
         """
-        return await self._start(await self._enter(parameters, wanted), parameters)
-
-    async def _enter(self, parameters: Parameters, wanted: PublishedOptions) -> Context:
-        """Do all that leaves the model unchanged."""
-        manifest = await self._on_loop(self._exchange.manifest())
-        run = await self._find_run(manifest, parameters, wanted)
-        context = await self._read_run(run, parameters)
-        await self._take_place(context, parameters)
-        return context
-
-    def _on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        return self._executors.call(work, None)
-
-    def _wrapped(self, store: Mailbox) -> Mailbox:
-        """Return the store as the node's requests reach it, below their retries."""
-        return store
-
-    # 1. Find the run, or create it
-
-    async def _find_run(
-        self, manifest: Manifest | None, parameters: Parameters, wanted: PublishedOptions
-    ) -> Run:
-        """Return the run of ``manifest``. Without one, await its creation, or create it."""
+        manifest = await self.on_loop(self._exchange.manifest())
         if manifest is None:
-            fragments = await self._new_fragments(parameters, wanted)
-            await self._on_loop(self.connection.hold_lease())
-            largest = max(fragment.theta.nbytes for fragment in fragments)
-            watch = CreatorWatch(self._exchange, self._clock, self._settings, largest, self._emit)
-            manifest = await self._await_creator(watch, parameters, fragments)
-            if manifest is None:
-                draft = await self._draft(parameters, fragments, wanted)
-                manifest = await self._on_loop(self._create(draft))
-        return self._matching(manifest, parameters, wanted)
-
-    def _matching(
-        self, manifest: Manifest, parameters: Parameters, wanted: PublishedOptions
-    ) -> Run:
-        """Return the manifest's run. Raises ``SchemaMismatch`` or ``RunConfigMismatch``."""
+            manifest = await self._await_or_create(parameters, wanted)
         run = Run(manifest, PublishedOptions.from_json(manifest.algorithm), manifest.schema)
         check_schema(run, parameters.schema)
         check_options(wanted.differences(run.algorithm))
-        return run
 
-    async def _new_fragments(
-        self, parameters: Parameters, wanted: PublishedOptions
-    ) -> Sequence[Fragment]:
-        """Return the fragments that a new run of this model would have."""
+        poller = await self.read_records(run, Listeners(self._emit))
+        context = await self.download(run, poller)
+        await self.on_loop(self.connection.hold_lease())
+
+        syncer = await self.start_training(context, parameters, Plugins())
+        learner = Learner(
+            parameters,
+            run,
+            self._shared_state,
+            name=context.learner,
+            make_buffer=self.buffer_maker(),
+            hooks=Hooks.published(parameters, run),
+        )
+        return RunningNode(syncer, learner, self._shared_state, self._executors)
+
+    async def _await_or_create(self, parameters: Parameters, wanted: PublishedOptions) -> Manifest:
+        """Wait while another node creates the run, or else create it. Return its manifest."""
         groups = partition(parameters.schema, wanted.partition, wanted.fragments)
-        return fragments_of(parameters.schema, groups, wanted)
-
-    async def _await_creator(
-        self, watch: CreatorWatch, parameters: Parameters, fragments: Sequence[Fragment]
-    ) -> Manifest | None:
-        """Wait while another node creates the run; return None if this node should create it."""
-        return await self._on_loop(watch.wait(lambda _: inline(lambda: None)))
-
-    async def _draft(
-        self, parameters: Parameters, fragments: Sequence[Fragment], wanted: PublishedOptions
-    ) -> Draft:
-        """Check and copy the model's parameters, for a new run."""
-        self._at_hand.clear()
-        check_finite(parameters)
-        copies = (self._copy(parameters, fragment).buffer for fragment in fragments)
-        return Draft(
-            wanted, fragments, [await self._on_loop(self._memory.copy(copy)) for copy in copies]
+        fragments = fragments_of(parameters.schema, groups, wanted)
+        watch = await self.watch_creator(fragments)
+        if manifest := await self.on_loop(watch.wait(lambda _: inline(lambda: None))):
+            return manifest
+        copy = partial(self.copy_fragment, parameters)
+        draft = Draft(wanted, fragments, await self.initial_weights(parameters, fragments, copy))
+        return await self.create(
+            draft,
+            InitialUpload(self._exchange, self._payloads, draft),
+            lambda init: self._exchange.create_manifest(self.manifest_of(draft, init)),
         )
 
-    def _copy(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
+    def on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Run ``work`` on the background thread, without a timeout."""
+        return self._executors.call(work, None)
+
+    # 1. If the mailbox has no run, create one
+
+    async def watch_creator(self, fragments: Sequence[Fragment]) -> CreatorWatch:
+        """Take the lease that a creator needs. Return the watch that tells who creates the run."""
+        await self.on_loop(self.connection.hold_lease())
+        largest = max(fragment.theta.nbytes for fragment in fragments)
+        return CreatorWatch(self._exchange, self._clock, self.settings, largest, self._emit)
+
+    def copy_fragment(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
+        """Copy a fragment's weights out of the model, and wait until the copy is complete."""
         buffer = fragment.theta.blank(self._pool.take)
         wait_for_copy = parameters.capture(arrays_over(self._backend, buffer, fragment.theta))
         wait_for_copy()
         return PayloadBuffer(buffer, fragment.theta)
 
-    async def _create(self, draft: Draft) -> Manifest:
-        """Create the run and return its manifest, which is another node's if that won the race."""
-        stored, payloads = await self._upload_of(draft).create(partial(self._store_manifest, draft))
-        self._at_hand = dict(enumerate(payloads))
+    async def initial_weights(
+        self,
+        parameters: Parameters,
+        fragments: Sequence[Fragment],
+        copy: Callable[[Fragment], PayloadBuffer],
+    ) -> list[memoryview]:
+        """Return a ``copy`` of each fragment. Raises ``ValueError`` if a weight is not finite."""
+        self.at_hand.clear()
+        check_finite(parameters)
+        copies = (copy(fragment).buffer for fragment in fragments)
+        return [await self.on_loop(self.memory.copy(buffer)) for buffer in copies]
+
+    def manifest_of(self, draft: Draft, init: tuple[Ref, ...]) -> Manifest:
+        """Return a new run's manifest. ``init`` names the payloads of its initial weights."""
+        return self._exchange.types.manifest(
+            schema=stored_schema(spec for fragment in draft.fragments for spec in fragment.specs),
+            plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in draft.fragments),
+            algorithm=draft.algorithm.to_json(),
+            init=init,
+            created_by=self.settings.learner,
+            created_at=self._clock.wall(),
+        )
+
+    async def create(
+        self,
+        draft: Draft,
+        upload: InitialUpload,
+        store_manifest: Callable[[tuple[Ref, ...]], Awaitable[Manifest]],
+    ) -> Manifest:
+        """Upload the initial weights, and then call ``store_manifest`` with their names.
+
+        Returns the run's manifest. That is another node's if it was stored first, and
+        ``has_created`` then stays False.
+        """
+        stored, payloads = await self.on_loop(upload.create(store_manifest))
+        self.at_hand = dict(enumerate(payloads))
         # The learner id alone does not identify the creator, since a restarted node reuses it.
         has_own_parameters = stored.init == tuple(payload.ref for payload in payloads)
-        if has_own_parameters and stored.created_by == self._settings.learner:
+        if has_own_parameters and stored.created_by == self.settings.learner:
             self.has_created = True
             made = len(stored.plan)
             asked = draft.algorithm.fragments
@@ -199,53 +220,25 @@ class Joiner:
             self._emit(event)
         return stored
 
-    def _upload_of(self, draft: Draft) -> InitialUpload:
-        return InitialUpload(self._exchange, self._payloads, draft)
+    # 2. Read the run's newest records and weights
 
-    async def _store_manifest(self, draft: Draft, init: tuple[Ref, ...]) -> Manifest:
-        return await self._exchange.create_manifest(self._manifest(draft, init))
-
-    def _manifest(self, draft: Draft, init: tuple[Ref, ...]) -> Manifest:
-        return self._exchange.types.manifest(
-            schema=stored_schema(spec for fragment in draft.fragments for spec in fragment.specs),
-            plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in draft.fragments),
-            algorithm=draft.algorithm.to_json(),
-            init=init,
-            created_by=self._settings.learner,
-            created_at=self._clock.wall(),
-        )
-
-    # 2. Read its newest records and parameters
-
-    async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
-        """Load the run's latest records, and download its parameters into the shared state."""
+    async def read_records(self, run: Run, listeners: Listeners) -> RunPoller:
+        """Return the run's poller, which knows the newest records but does not poll yet."""
         self._exchange.run_id = run.manifest.run_id
-        observe = self._observer(run)
-        poller = await self._on_loop(inline(self._poller, run, observe))
-        await self._on_loop(poller.commit_log.find_end())
-        await self._before_download(run, poller, parameters)
-        context = await self._on_loop(self._download(run, poller, observe))
-        self._at_hand.clear()  # the anchors keep them alive from here on
+        parts = self._exchange, self._clock, run, self.settings, self.connection.identity, listeners
+        poller = await self.on_loop(inline(RunPoller, *parts))
+        poller.on_leases.append(self.connection.renewer.look_for_own)
+        await self.on_loop(poller.commit_log.find_end())
+        return poller
+
+    async def download(self, run: Run, poller: RunPoller) -> Context:
+        """Download the newest weights into the shared state. The model stays unchanged."""
+        context = await self.on_loop(self._download(run, poller))
+        self.at_hand.clear()  # the anchors keep them alive from here on
         return context
 
-    def _observer(self, run: Run) -> Observe:
-        """Return the function that gets the syncer's observations."""
-        return lambda _: None
-
-    def _poller(self, run: Run, observe: Observe) -> RunPoller:
-        listeners = Listeners(self._emit, observe, self.connection.renewer.look_for_own)
-        return RunPoller(
-            self._exchange, self._clock, run, self._settings, self.connection.identity, listeners
-        )
-
-    async def _before_download(
-        self, run: Run, poller: RunPoller, parameters: Parameters | None
-    ) -> None:
-        """A subclass may refuse the node here, or put payloads at hand."""
-
-    async def _download(self, run: Run, poller: RunPoller, observe: Observe) -> Context:
-        """Download the latest parameters into the shared state. Runs on the background thread."""
-        chosen = self._settings.backend
+    async def _download(self, run: Run, poller: RunPoller) -> Context:
+        chosen = self.settings.backend
         device = self._backend.default_device() if chosen is None else chosen.device
         commit_reader = CommitReader(
             run, self._exchange, self._payloads, device, self._executors.offload
@@ -254,19 +247,19 @@ class Joiner:
             commit_reader,
             poller.commit_log,
             self._backend,
-            self._memory,
+            self.memory,
             clock=self._clock,
             emit=self._emit,
         )
         self._shared_state.begin(anchors)
         self.connection.follow(poller)
 
-        measurements = Measurements(run, poller, self._settings, self._clock.now)
+        measurements = Measurements(run, poller, self.settings, self._clock.now)
         payloads = replace(self._payloads, timed=measurements.downlink.timed)
         offload = measurements.worker.timing(self._executors.offload)
         newest = [(anchor.number, anchor.payload) for anchor in anchors]
         return Context(
-            settings=self._settings,
+            settings=self.settings,
             run=run,
             exchange=self._exchange,
             payloads=payloads,
@@ -280,55 +273,42 @@ class Joiner:
             clock=self._clock,
             offload=offload,
             emit=self._emit,
-            observe=observe,
+            observe=poller.listeners.observe,
             failures=self.connection.failures,
-            memory=self._memory,
-            overflow=self._overflow,
+            memory=self.memory,
+            overflow=self.overflow,
         )
 
-    # 3. Take a lease, and start
+    # 3. Start, once ``connection.hold_lease`` has returned
 
-    async def _take_place(self, context: Context, parameters: Parameters) -> None:
-        """Take the lease. An older session with this node's name stops."""
-        await self._on_loop(self.connection.hold_lease())
-
-    async def _start(self, context: Context, parameters: Parameters) -> RunningNode:
-        """Start both halves of the node."""
-        syncer = await self._start_syncer(context, parameters, Plugins())
-        hooks = Hooks.published(parameters, context.run)
-        learner = Learner(
-            parameters,
-            context.run,
-            self._shared_state,
-            name=context.learner,
-            make_buffer=self._make_buffer(),
-            hooks=hooks,
-        )
-        return RunningNode(syncer, learner, self._shared_state, self._executors)
-
-    async def _start_syncer(
+    async def start_training(
         self, context: Context, parameters: Parameters, plugins: Plugins
     ) -> TrainingSyncer:
-        """Write the run's parameters into the model, and start the background tasks."""
+        """Write the run's weights into the model, and start a training node's background tasks."""
         for version in self._shared_state.anchors:
             parameters.apply(parameters.stage(version.arrays))
-        start = partial(
-            TrainingSyncer, self.connection, context, plugins, self._shared_state, parameters
+        return await self.start(
+            partial(
+                TrainingSyncer, self.connection, context, plugins, self._shared_state, parameters
+            )
         )
-        return await self._on_loop(self._announce(start))
 
-    async def _announce[S: Syncer](self, start: Callable[[], S]) -> S:
-        """Report that the node has joined, and start its syncer. Runs on the background thread."""
+    async def start[S: Syncer](self, make_syncer: Callable[[], S]) -> S:
+        """Report that the node has joined, and make its syncer on the background thread."""
+        return await self.on_loop(inline(self._start, make_syncer))
+
+    def _start[S: Syncer](self, make_syncer: Callable[[], S]) -> S:
         rounds_seen = rounds_held(self._shared_state.anchors)
         address = shown_address(self._store)
-        self._emit(Joined(learner=self._settings.learner, rounds_seen=rounds_seen, mailbox=address))
+        self._emit(Joined(learner=self.settings.learner, rounds_seen=rounds_seen, mailbox=address))
         self.connection.has_joined = True
-        syncer = start()
+        syncer = make_syncer()
         if isinstance(self._store, Cautious):
             syncer.advise(partial(syncer.tell_cautions, self._store))
         return syncer
 
-    def _make_buffer(self) -> Callable[[Fragment], SnapshotBuffer]:
+    def buffer_maker(self) -> Callable[[Fragment], SnapshotBuffer]:
+        """Return the function with which a ``Learner`` allocates a snapshot's buffer."""
         return partial(SnapshotBuffer.of, backend=self._backend, take=self._pool.take)
 
 

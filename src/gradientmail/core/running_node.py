@@ -1,6 +1,6 @@
 """A running node, and how it finishes its last rounds.
 
-The coroutines here await only ``Executors.call`` and the ``wait`` argument of ``close``. In a
+The coroutines here await only ``Executors.call`` and their ``wait`` argument. In a
 session both block, so the training thread needs no event loop.
 """
 
@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, cast
+from typing import Any, cast, final
 
 from gradientmail.core.learner.flush import Flush
 from gradientmail.core.learner.learner import Learner
@@ -21,8 +21,11 @@ from gradientmail.events import Callback, Closing, ClosingWaits, GaveUp, TaskFai
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload
 
 WARN_SHARE = 0.2
-"""``close`` warns once it has spent this fraction of its timeout waiting for a commit."""
+"""A closing node warns once it has waited for a commit for this fraction of its timeout."""
 THREADED = cast("Offload", asyncio.to_thread)
+
+type Pause = Callable[[float], Awaitable[object]]
+"""Waits for the given seconds, or until the background thread has changed the shared state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,65 +44,80 @@ class Executors:
     has_disk: bool = True
 
 
+@final
+@dataclass(frozen=True, slots=True)
 class RunningNode:
-    """A node that has joined a run: its learner and its syncer, as ``Joiner.join`` returns them."""
+    """The two halves of a node that has joined a run, and the steps by which it closes.
 
-    def __init__(
-        self,
-        syncer: TrainingSyncer,
-        learner: Learner,
-        shared_state: SharedState,
-        executors: Executors,
-    ) -> None:
-        self.syncer = syncer
-        self.learner = learner
-        self.shared_state = shared_state
-        self._executors = executors
-        self._flush = Flush(learner.snapshots, syncer.context.run, shared_state)
-        self._patience = Patience(shared_state, executors.clock.now)
+    ``close`` takes the steps in order. A node with features calls the same steps itself.
+    """
 
-    async def close(
-        self, wait: Callable[[float], Awaitable[object]], warn: Callback
-    ) -> tuple[int, ...]:
-        """Wait for this node's rounds, and load the newest commits. Return those timed out.
+    syncer: TrainingSyncer
+    learner: Learner
+    shared_state: SharedState
+    executors: Executors
 
-        ``wait(seconds)`` must return when the shared state has news, or after that time. The caller
-        then deletes the lease, with ``Syncer.leave``.
+    async def close(self, wait: Pause, warn: Callback) -> tuple[int, ...]:
+        """Wait for this node's rounds, and make the newest commits the model's weights.
+
+        Returns the rounds that were not committed in time. The caller must then delete the lease,
+        with ``Syncer.leave``.
         """
-        gave_up = await self._finish_rounds(wait)
+        run = self.syncer.context.run
+        gave_up = await self.finish_rounds(
+            Flush(self.learner.snapshots, run, self.shared_state),
+            Patience(self.shared_state, self.executors.clock.now),
+            wait,
+            needs_flush=lambda: run.algorithm.flush_on_close,
+        )
         if gave_up:
             warn(gave_up)
-        failed = await self._load_result(gave_up, warn)
-        if await self._takes_commits():
-            self.learner.settle()
+        failed = await self.load_newest(self.shared_state.max_wait, warn, gave_up)
+        self.learner.settle()
         if failed is not None:
             raise failed
         return gave_up.rounds if gave_up else ()
 
-    async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
+    async def finish_rounds(
+        self,
+        flush: Flush,
+        patience: Patience,
+        wait: Pause,
+        *,
+        needs_flush: Callable[[], bool],
+        is_excused: Callable[[], bool] = lambda: False,
+        passed_limit: Callable[[], float | None] = lambda: None,
+    ) -> GaveUp | None:
+        """Wait until the rounds of this node's snapshots are committed. Return why not, or None.
+
+        The three functions are asked again after each ``wait``:
+
+        * ``needs_flush``: whether to publish the steps since the last snapshots, or to drop them.
+        * ``is_excused``: whether that wait should not use up ``patience``.
+        * ``passed_limit``: a time limit in seconds that has passed, which ends the wait at once.
+        """
         learner = self.learner
         shared_state = self.shared_state
-        patience = self._patience
-        now = self._executors.clock.now
+        now = self.executors.clock.now
         shared_state.is_copying = False  # a signal handler may have interrupted a step
         learner.snapshots.post()
-        self._begin_waiting()
+        patience.begin()
         has_warned = False
         began = now()
         report_times = itertools.accumulate(report_pauses())
         report_at = next(report_times)
         while True:
-            if not self._flush.is_on and self._needs_flush():
-                self._flush.begin()
+            if not flush.is_on and needs_flush():
+                flush.begin()
                 learner.take_news()  # otherwise final snapshots might go to closed rounds
-            rounds = self._flush.publish()
+            rounds = flush.publish()
             if not rounds:
                 return None
             seconds = now() - began
             if seconds >= report_at:
                 report_at = next(later for later in report_times if later > seconds)
-                shared_state.emit(Closing(rounds_left=self._flush.rounds_left(), seconds=seconds))
-            if (limit := self._has_run_out_of_time()) is not None:
+                shared_state.emit(Closing(rounds_left=flush.rounds_left(), seconds=seconds))
+            if (limit := passed_limit()) is not None:
                 return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
             max_wait = shared_state.max_wait
             unreadable = rounds[0] <= shared_state.unreadable
@@ -110,45 +128,24 @@ class RunningNode:
                 event = ClosingWaits(rounds=rounds, at_most_seconds=max_wait, unreadable=unreadable)
                 shared_state.emit(event)
             await wait(0.05 if learner.signal else 0.5)
-            patience.tick(is_excused=self._is_excused())
+            patience.tick(is_excused=is_excused())
             learner.take_news()
 
-    def _needs_flush(self) -> bool:
-        """Whether the node's last steps must reach the run. Without a flush, they are dropped."""
-        return self.syncer.context.run.algorithm.flush_on_close
+    async def load_newest(
+        self, max_wait: float, warn: Callback, gave_up: GaveUp | None = None
+    ) -> Exception | None:
+        """Write the newest commits into the model. Return the error of one that is unreadable.
 
-    def _begin_waiting(self) -> None:
-        self._patience.begin(anew=True)
-
-    def _is_excused(self) -> bool:
-        """Whether the present wait does not count towards giving up."""
-        return False
-
-    async def _load_result(self, gave_up: GaveUp | None, warn: Callback) -> Exception | None:
-        """Load the newest commits, unless the store has not answered for long."""
-        is_silent = gave_up is not None and self.shared_state.unreadable < 0
-        return None if is_silent else await self._load_newest(warn)
-
-    async def _load_newest(self, warn: Callback) -> Exception | None:
-        """Write the newest commits into the model. Return the error of one that is unreadable."""
+        It only warns if they take over ``max_wait`` seconds. If ``finish_rounds`` ``gave_up``
+        because the store was silent, it does nothing.
+        """
+        if gave_up is not None and self.shared_state.unreadable < 0:
+            return None
         failed = None
-        max_wait = self.limited(self.shared_state.max_wait)
         try:
-            failed = await self._executors.call(self.syncer.bring_newest(), max_wait)
+            failed = await self.executors.call(self.syncer.bring_newest(), max_wait)
         except TimeoutError:
             error = f"they did not arrive within {max_wait:g} s"
             warn(TaskFailed(task="fetch", error=error, repeated=False))
         self.learner.take_news()
         return failed
-
-    async def _takes_commits(self) -> bool:
-        """Whether the model ends as the last commits, without the steps that they lack."""
-        return True
-
-    def _has_run_out_of_time(self) -> float | None:
-        """Return a limit on the time for leaving, if there is one and it has passed."""
-        return None
-
-    def limited(self, seconds: float) -> float:
-        """Return the timeout for a call while leaving, which would usually be ``seconds``."""
-        return seconds

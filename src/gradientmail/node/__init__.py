@@ -1,5 +1,4 @@
 """One node of a run, with all features.
 
-A class here extends one of the core's, and plugs the features into it. ``Joiner``
-creates both halves of a node, and returns them as a ``RunningNode``.
+``JobJoiner`` plugs them into the core, and returns both halves of the node as a ``JobNode``.
 """

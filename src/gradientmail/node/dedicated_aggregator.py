@@ -11,10 +11,11 @@ from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen, TookOver
+from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.timing.fields import TimedRound
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.attempt_guard import has_failed
-from gradientmail.node.joiner import Joiner
+from gradientmail.node.joiner import JobJoiner
 from gradientmail.node.run import read_run
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import ExtendedSharedState
@@ -41,7 +42,7 @@ class DedicatedAggregator:
         self._emit = emit
         self._clock = executors.clock
         self._settings = settings
-        self._make_joiner = partial(Joiner, store, settings, backend, executors=executors)
+        self._make_joiner = partial(JobJoiner, store, settings, backend, executors=executors)
         self._begin()
 
     def _begin(self) -> None:
@@ -94,7 +95,7 @@ class DedicatedAggregator:
     async def _serve(self, manifest: Manifest) -> None:
         self._syncer = await self._joiner.join_without_model(read_run(manifest))
         while self._shared_state.failure is None and len(self._missed) < TURNS:
-            if self._syncer.poller.roster.is_out:
+            if ending_of(self._syncer.poller).is_out:
                 return
             await self._clock.sleep(self._settings.poll_interval)
         raise self._shared_state.failure or GradientMailError(

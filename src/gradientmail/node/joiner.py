@@ -3,7 +3,7 @@
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any, NamedTuple, Protocol, cast, override
+from typing import Any, NamedTuple, Protocol
 
 from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
@@ -14,20 +14,16 @@ from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.backend.slicing import taking_slices
-from gradientmail.core import joiner as core
-from gradientmail.core import run as core_run
-from gradientmail.core.algorithm.options import PublishedOptions
-from gradientmail.core.exchange import exchange as core_exchange
-from gradientmail.core.exchange import records as core_records
-from gradientmail.core.exchange.records import MANIFEST_LIMIT, Ref
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, Manifest, Ref
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.joiner import Joiner
 from gradientmail.core.learner.shared_state import rounds_held
 from gradientmail.core.run import Fragment
 from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.facts import Observe
 from gradientmail.core.syncer.polling.run_poller import Listeners, RunPoller
-from gradientmail.core.syncer.run_creation import CreatorWatch, Draft, InitialUpload
+from gradientmail.core.syncer.run_creation import CreatorWatch, Draft
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Event, MailboxCaution, RecipeOff
@@ -70,9 +66,9 @@ from gradientmail.node.failed_attempt import (
 from gradientmail.node.forked_job import completed_draft
 from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.plugins import aggregator_plugins, training_plugins
-from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest
 from gradientmail.node.run import ExtendedRun, matching_run
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import ExtendedSharedState
 from gradientmail.utils.buffers import HOST
@@ -88,7 +84,7 @@ class JobCheck(Protocol):
         ...
 
     async def admit(
-        self, exchange: core_exchange.Exchange, run: ExtendedRun, poller: RunPoller, *, is_new: bool
+        self, exchange: Exchange, run: ExtendedRun, poller: RunPoller, *, is_new: bool
     ) -> None:
         """Raise unless that job may join. Runs on the background thread."""
         ...
@@ -121,10 +117,11 @@ class JobDraft(Draft):
     job: Revision | None
 
 
-class Joiner(core.Joiner):
-    """Extends each step of joining by what the features need at that point."""
+class JobJoiner:
+    """Joins a run by the steps of the core's ``Joiner``, with the features' work between them.
 
-    _exchange_type = Exchange
+    If that fails or is cancelled, call ``connection.leave`` to clean up.
+    """
 
     def __init__(
         self,
@@ -148,26 +145,49 @@ class Joiner(core.Joiner):
         self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
         self._guard = AttemptGuard(self._paced)
         self.gate = Gate(self._guard)
-        super().__init__(store, settings, backend, shared_state, executors, emit)
-        self._settings: ExtendedSettings = settings
-        self._shared_state: ExtendedSharedState = shared_state
+        self._steps = Joiner(
+            store,
+            settings,
+            backend,
+            shared_state,
+            executors,
+            emit,
+            through=self.gate,
+            exchange_type=ExtendedExchange,
+        )
+        self.connection = self._steps.connection
+        self._on_loop = self._steps.on_loop
+        self._exchange = self.connection.exchange
+        self._payloads = self.connection.payloads
+        self._store = store
+        self._settings = settings
+        self._backend = backend
+        self._shared_state = shared_state
+        self._executors = executors
+        self._clock = executors.clock
+        self._emit = emit
         self._request = Request()
         self._wanted: DiLoCo | None = None
-        self._existing: core_records.Manifest | None = None
+        self._existing: Manifest | None = None
         """The run that this node found when it first looked."""
-        self._target: core_records.Manifest | None = None
+        self._target: Manifest | None = None
         """The run that this node is joining, whoever has created it."""
         self._is_new = False
         """Whether this node has seen the mailbox without a run, or with one that has no commit."""
 
+    @property
+    def has_created(self) -> bool:
+        """Whether this node has created the run."""
+        return self._steps.has_created
+
     async def join_job(
         self, parameters: Parameters, wanted: DiLoCo | None, request: Request
-    ) -> RunningNode:
-        """Like ``join``. Without ``wanted``, follow the run's options, or choose them."""
+    ) -> JobNode:
+        """Like ``Joiner.join``. Without ``wanted``, follow the run's options, or choose them."""
         self._wanted = wanted
         self._request = request
         try:
-            return cast("RunningNode", await self.join(parameters, wanted or DiLoCo.auto()))
+            return await self._start(await self._enter(parameters), parameters)
         finally:
             self._request = Request()  # it refers to the script's objects
 
@@ -179,23 +199,21 @@ class Joiner(core.Joiner):
         context = await self._read_run(run, None)
         await self._on_loop(self.connection.hold_lease())
         plugins = aggregator_plugins(context, self._settings, self._shared_state)
-        syncer = await self._on_loop(
-            self._announce(partial(Syncer, self.connection, context, plugins))
-        )
+        syncer = await self._steps.start(partial(Syncer, self.connection, context, plugins))
         self._shared_state.anchors.clear()  # no learner would ever replace them
         await self._on_loop(inline(self._budget.end_joining))
         return syncer
 
-    @override
-    def _wrapped(self, store: Mailbox) -> Mailbox:
-        return self.gate
+    async def _enter(self, parameters: Parameters) -> Context:
+        """Do all that leaves the model unchanged.
 
-    @override
-    async def _enter(self, parameters: Parameters, wanted: PublishedOptions) -> Context:
-        """Begin again whenever the run turns out to be a failed attempt that is being replaced."""
+        Begin again whenever the run turns out to be a failed attempt that is being replaced.
+        """
         while True:
             try:
-                context = await super()._enter(parameters, wanted)
+                run = await self._find_run(parameters)
+                context = await self._read_run(run, parameters)
+                await self._take_place(context)
             except GradientMailError:
                 run_id = self._target.run_id if self._target else ""
                 if not (run_id and await self._on_loop(has_failed(self._exchange.mailbox, run_id))):
@@ -210,18 +228,13 @@ class Joiner(core.Joiner):
         self._target = None
         self._guard.run_id = ""
         self._exchange.run_id = ""
-        self._at_hand.clear()
-        self.has_created = False
+        self._steps.at_hand.clear()
+        self._steps.has_created = False
 
     # 1. Find the run, or create it
 
-    @override
-    async def _find_run(
-        self,
-        manifest: core_records.Manifest | None,
-        parameters: Parameters,
-        wanted: PublishedOptions,
-    ) -> ExtendedRun:
+    async def _find_run(self, parameters: Parameters) -> ExtendedRun:
+        manifest = await self._on_loop(self._exchange.manifest())
         if manifest is not None and self._request.gate is not None:
             manifest = await self._unless_failed(ExtendedManifest.of(manifest))
         self._is_new |= manifest is None
@@ -230,11 +243,11 @@ class Joiner(core.Joiner):
                 completed_draft(self._exchange, self._wanted, self._request.counting, self._clock)
             )
         ):
-            self._matching(forked, parameters, wanted)
+            self._matching(forked, parameters)
             await self._on_loop(self.connection.hold_lease())  # or the run would look failed
             manifest = await self._on_loop(self._exchange.create_manifest(forked))
         self._existing = manifest
-        run = ExtendedRun.of(await super()._find_run(manifest, parameters, wanted))
+        run = self._matching(manifest or await self._await_or_create(parameters), parameters)
         if manifest is not None:
             await self._open_scratch(run.fragments, run.algorithm)
         if self.has_created:
@@ -252,10 +265,8 @@ class Joiner(core.Joiner):
         await self._on_loop(removing)
         return ExtendedManifest.of_optional(await self._on_loop(self._exchange.manifest()))
 
-    @override
-    def _matching(
-        self, manifest: core_records.Manifest, parameters: Parameters, wanted: PublishedOptions
-    ) -> ExtendedRun:
+    def _matching(self, manifest: Manifest, parameters: Parameters) -> ExtendedRun:
+        """Return the manifest's run. Raises ``SchemaMismatch`` or ``RunConfigMismatch``."""
         if self._request.gate is not None:
             self._target = manifest
             self._guard.run_id = manifest.run_id
@@ -269,39 +280,38 @@ class Joiner(core.Joiner):
                 ),
             )
 
-    @override
-    async def _new_fragments(
-        self, parameters: Parameters, wanted: PublishedOptions
-    ) -> Sequence[Fragment]:
+    async def _await_or_create(self, parameters: Parameters) -> Manifest:
+        """Help while another node creates the run, or else create it. Return its manifest."""
         await self._on_loop(check_new_run(self._store))
         algorithm = options_for(parameters, self._wanted)
         fragments = cut_into_fragments(parameters.schema, algorithm, parameters.averaged)
         await self._open_scratch(fragments, algorithm)
         self._request.close_other_sessions()
-        return fragments
+        watch = await self._steps.watch_creator(fragments)
+        if manifest := await self._help_creator(watch, parameters, fragments):
+            return manifest
+        return await self._create(await self._draft(parameters, fragments))
 
     async def _open_scratch(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
         """Choose this node's scratch folder."""
         if not self._executors.has_disk:
             return
+        pool = self._backend.pool()
         threads = self._settings.threads or 1
         costs = costs_of(fragments, algorithm)
-        budget = Budget.of_run(
-            costs, threads, self._pool.footprint, ranks=self._settings.local_ranks
-        )
+        budget = Budget.of_run(costs, threads, pool.footprint, ranks=self._settings.local_ranks)
         opening = open_scratch(
-            replace(budget, is_pinned=self._pool is not HOST),
+            replace(budget, is_pinned=pool is not HOST),
             self._settings.scratch,
-            memory=self._pool.take,
+            memory=pool.take,
             gives_way=lambda: self._shared_state.is_copying,
             emit=self._emit,
         )
-        self._memory, self._overflow = await self._on_loop(opening)
+        self._steps.memory, self._steps.overflow = await self._on_loop(opening)
 
-    @override
-    async def _await_creator(
+    async def _help_creator(
         self, watch: CreatorWatch, parameters: Parameters, fragments: Sequence[Fragment]
-    ) -> core_records.Manifest | None:
+    ) -> Manifest | None:
         poll = self._settings.poll_interval
         part_in = partial(
             FirstUpload,
@@ -319,23 +329,20 @@ class Joiner(core.Joiner):
         ) -> Payload | None:
             payload = await self._on_loop(getting)
             if payload is not None:
-                self._at_hand[fragment.index] = payload
-                await self._on_loop(self._memory.set_aside(payload))
+                self._steps.at_hand[fragment.index] = payload
+                await self._on_loop(self._steps.memory.set_aside(payload))
             return payload
 
         copy = partial(self._copy, parameters)
         return OwnWeights(self._exchange, self._payloads, copy, hold, self._on_loop)
 
-    @override
     def _copy(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
         specs = {spec.name: spec for spec in fragment.specs}
-        return super()._copy(taking_slices(parameters, self._backend, specs), fragment)
+        return self._steps.copy_fragment(taking_slices(parameters, self._backend, specs), fragment)
 
-    @override
-    async def _draft(
-        self, parameters: Parameters, fragments: Sequence[Fragment], wanted: PublishedOptions
-    ) -> JobDraft:
-        buffers = (await super()._draft(parameters, fragments, wanted)).buffers
+    async def _draft(self, parameters: Parameters, fragments: Sequence[Fragment]) -> JobDraft:
+        copy = partial(self._copy, parameters)
+        buffers = await self._steps.initial_weights(parameters, fragments, copy)
         folder = self._description.folder
         if nearby := other_runs(folder) if folder else "":
             detail = f"this session creates a new run in {folder}, although {nearby}"
@@ -368,10 +375,11 @@ class Joiner(core.Joiner):
             job=gate.describe(algorithm) if gate else None,
         )
 
-    @override
-    async def _create(self, draft: Draft) -> core_records.Manifest:
-        stored = await super()._create(draft)
-        draft = cast("JobDraft", draft)
+    async def _create(self, draft: JobDraft) -> Manifest:
+        upload = SharedUpload(
+            self._exchange, self._payloads, draft, self._settings, self._clock, self._emit
+        )
+        stored = await self._steps.create(draft, upload, partial(self._store_manifest, draft))
         if self.has_created and draft.is_fine_tuning is not None:
             merge = type(draft.algorithm.merge).__name__
             self._emit(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
@@ -383,19 +391,11 @@ class Joiner(core.Joiner):
             self._emit(OuterMomentumOff())
         return stored
 
-    @override
-    def _upload_of(self, draft: Draft) -> InitialUpload:
-        return SharedUpload(
-            self._exchange, self._payloads, draft, self._settings, self._clock, self._emit
-        )
-
-    @override
-    async def _store_manifest(self, draft: Draft, init: tuple[Ref, ...]) -> core_records.Manifest:
+    async def _store_manifest(self, draft: JobDraft, init: tuple[Ref, ...]) -> Manifest:
         """Store the job's description first, so that no node finds the run without it."""
-        draft = cast("JobDraft", draft)
         counting = self._request.counting
         manifest = replace(
-            ExtendedManifest.of(self._manifest(draft, init)),
+            ExtendedManifest.of(self._steps.manifest_of(draft, init)),
             algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
             averaged=tuple(sorted(draft.averaged)),
             untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
@@ -414,21 +414,29 @@ class Joiner(core.Joiner):
 
     # 2. Read its newest records and parameters
 
-    @override
-    async def _read_run(self, run: core_run.Run, parameters: Parameters | None) -> Context:
+    async def _read_run(self, run: ExtendedRun, parameters: Parameters | None) -> Context:
         if self._settings.is_billed is None:  # only a store that has answered knows its address
             is_billed = not (self._description.is_local or self._description.is_private())
             self._settings = replace(self._settings, is_billed=is_billed)
-        if self._request.gate is not None:
-            self._request.gate.describe(ExtendedRun.of(run).algorithm)
-        context = await super()._read_run(run, parameters)
-        self._shared_state.job.begin(ending_of(context.poller).ledger)
+            self._steps.settings = self._settings
+        gate = self._request.gate
+        if gate is not None:
+            gate.describe(run.algorithm)
+        poller = await self._steps.read_records(run, self._listeners(run))
+        ending = RunEnd(self._exchange, run, poller, self._settings.learner)
+        poller.ending = ending
+        self._guard.has_commit = lambda: poller.next_round > 0
+        if gate is not None:
+            await self._on_loop(gate.admit(self._exchange, run, poller, is_new=self._is_new))
+        if parameters is not None:
+            await self._own_weights(parameters).spare_downloads(run, poller.commit_log)
+        context = await self._steps.download(run, poller)
+        self._shared_state.job.begin(ending.ledger)
         return context
 
-    @override
-    def _observer(self, run: core_run.Run) -> Observe:
-        return observer(
-            ExtendedRun.of(run),
+    def _listeners(self, run: ExtendedRun) -> Listeners:
+        observe = observer(
+            run,
             self._settings,
             self._clock,
             self._emit,
@@ -436,41 +444,17 @@ class Joiner(core.Joiner):
             cloud=self._description.provider() if self._settings.is_billed else "",
             job=self._shared_state.job,
         )
-
-    @override
-    def _poller(self, run: core_run.Run, observe: Observe) -> RunPoller:
         least_poll = partial(
             self._paced.least_poll,
             fragments=len(run.fragments),
-            is_adaptive=ExtendedRun.of(run).timing.weighs_costs,
+            is_adaptive=run.timing.weighs_costs,
         )
-        listeners = Listeners(self._emit, observe, self.connection.renewer.look_for_own, least_poll)
-        return RunPoller(
-            self._exchange,
-            self._clock,
-            run,
-            self._settings,
-            self.connection.identity,
-            listeners,
-            RunEnd,
-        )
-
-    @override
-    async def _before_download(
-        self, run: core_run.Run, poller: RunPoller, parameters: Parameters | None
-    ) -> None:
-        self._guard.has_commit = lambda: poller.next_round > 0
-        if (gate := self._request.gate) is not None:
-            await self._on_loop(
-                gate.admit(self._exchange, ExtendedRun.of(run), poller, is_new=self._is_new)
-            )
-        if parameters is not None:
-            await self._own_weights(parameters).spare_downloads(run, poller.commit_log)
+        return Listeners(self._emit, observe, least_poll)
 
     # 3. Take a lease, and start
 
-    @override
-    async def _take_place(self, context: Context, parameters: Parameters) -> None:
+    async def _take_place(self, context: Context) -> None:
+        """Take the lease. An older session with this node's name stops."""
         poller = context.poller
         queue = self._shared_state.model_state
         queue.is_local = self._request.binding.buffers == "local"
@@ -479,13 +463,12 @@ class Joiner(core.Joiner):
                 download_state(context.run.manifest, poller.commit_log, self._payloads)
             )
         self._request.close_other_sessions()
-        await super()._take_place(context, parameters)
+        await self._on_loop(self.connection.hold_lease())
         if self._target is not None and not poller.next_round:
             await self._on_loop(check_not_removed(self._exchange, self._target, self._clock))
-        await self._on_loop(poller.ending.poll())
+        await self._on_loop(ending_of(poller).begin())
 
-    @override
-    async def _start(self, context: Context, parameters: Parameters) -> RunningNode:
+    async def _start(self, context: Context, parameters: Parameters) -> JobNode:
         run = ExtendedRun.of(context.run)
         shared_state = self._shared_state
         parameters = taking_slices(parameters, self._backend, run.specs)
@@ -497,7 +480,7 @@ class Joiner(core.Joiner):
         )
         self._outages.total = run.algorithm.total_samples
         self._outages.is_training = True
-        syncer = await self._start_syncer(context, parameters, plugins)
+        syncer = await self._steps.start_training(context, parameters, plugins)
         await self._on_loop(evaluations.recall())
         await self._on_loop(inline(self._budget.end_joining))
         learner = self._request.make_learner(
@@ -505,21 +488,14 @@ class Joiner(core.Joiner):
             run,
             shared_state,
             name=context.learner,
-            make_buffer=self._make_buffer(),
+            make_buffer=self._steps.buffer_maker(),
             loader=plugins.loader,
             poll_interval=self._settings.shortest_poll,
         )
         if self._settings.stage_on_device:
             open_memory_later(parameters, learner.before_act)
         checkpoint = Checkpoint(run, learner, shared_state.anchors, parameters, self._backend)
-        return RunningNode(
-            syncer,
-            learner,
-            shared_state,
-            self._executors,
-            checkpoint=checkpoint,
-            evaluations=evaluations,
-        )
+        return JobNode(syncer, learner, shared_state, self._executors, checkpoint, evaluations)
 
     def _tell_of_weights(self, parameters: Parameters, context: Context) -> None:
         """Log that the run's weights replace the model's, with a warning if the run was idle."""

@@ -64,7 +64,7 @@ class ExtendedRound(
         return ExtendedParticipant.of_optional(part)
 
 
-class Exchange(SealingExchange):
+class ExtendedExchange(SealingExchange):
     """Reads and writes one run's JSON objects, with the fields of every feature."""
 
     types = RecordTypes(ExtendedManifest, ExtendedSnapshot, ExtendedParticipant, ExtendedRound)

@@ -2,11 +2,8 @@
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from typing import override
 
-from gradientmail.core import running_node as core
-from gradientmail.core.running_node import Executors
+from gradientmail.core.running_node import Executors, Pause, RunningNode
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import (
     Callback,
@@ -29,8 +26,8 @@ AFTER_SIGNAL_CALL_SECONDS = 2.0
 """It then waits this long for the newest commits, and again for the deletion of the lease."""
 
 
-class RunningNode(core.RunningNode):
-    """A node that has joined a run. It also ends its job, and judges the result."""
+class JobNode:
+    """A node that has joined a run. It closes by the core's steps, and judges its job's result."""
 
     def __init__(
         self,
@@ -38,18 +35,18 @@ class RunningNode(core.RunningNode):
         learner: ExtendedLearner,
         shared_state: ExtendedSharedState,
         executors: Executors,
-        *,
         checkpoint: Checkpoint,
         evaluations: EvaluationWriter,
     ) -> None:
-        super().__init__(syncer, learner, shared_state, executors)
-        self.learner: ExtendedLearner = learner
-        self.shared_state: ExtendedSharedState = shared_state
+        self.syncer = syncer
+        self.learner = learner
+        self.shared_state = shared_state
+        self._executors = executors
+        self._steps = RunningNode(syncer, learner, shared_state, executors)
         self.job = shared_state.job
         self.run = checkpoint.run
         self.checkpoint = checkpoint
         self.evaluations = evaluations
-        self._flush = learner.job_end.flush
         self._patience = learner.job_end.patience
         self._reason = StopReason.PROGRAM
         """Why the node closes."""
@@ -103,14 +100,11 @@ class RunningNode(core.RunningNode):
         holds_last = is_sealed and self.learner.rounds_seen >= newest
         return holds_last or self.job.length.ledger.is_finished
 
-    async def finish(
-        self, reason: StopReason, wait: Callable[[float], Awaitable[object]], warn: Callback
-    ) -> tuple[int, ...]:
+    async def finish(self, reason: StopReason, wait: Pause, warn: Callback) -> tuple[int, ...]:
         """End this node's part of the job, and set ``outcome``. Return the rounds that timed out.
 
         ``reason`` is why the script closes: ``DONE``, ``EARLY`` or ``PROGRAM``. The model then
-        holds the newest commits, unless they lack its training. ``wait(seconds)`` must return when
-        the shared state has news, or after that time.
+        holds the newest commits, unless they lack its training.
         """
         self.shared_state.requests.is_training = False
         # A trainer that repeats an early stop leaves its one step uncounted, to discard it.
@@ -118,22 +112,33 @@ class RunningNode(core.RunningNode):
         self._has_moved_unseen = may_be_unseen and self.checkpoint.has_moved_unseen()
         self._reason = self._with_own_count(reason)
         self.learner.model_state.look_again()
-        return await self.close(wait, warn)
-
-    @override
-    def _begin_waiting(self) -> None:
         self._patience.begin(anew=not self.shared_state.outage.is_on)
+        gave_up = await self._steps.finish_rounds(
+            self.learner.job_end.flush,
+            self._patience,
+            wait,
+            needs_flush=self._needs_flush,
+            is_excused=self.learner.job_end.is_excused,
+            passed_limit=self._passed_limit,
+        )
+        if gave_up:
+            warn(gave_up)
+        failed = await self._load_result(gave_up, warn)
+        self.outcome = self.outcome_without_nan(
+            self._reason, has_moved_unseen=self._has_moved_unseen
+        )
+        self.learner.model_state.keeps_own = self.holdings().lacks_state
+        if not self.outcome.keeps_weights:  # only commits that hold its training replace a model
+            self.learner.settle()
+        if failed is not None:
+            raise failed
+        return gave_up.rounds if gave_up else ()
 
-    @override
-    def _is_excused(self) -> bool:
-        return self.learner.job_end.is_excused()
-
-    @override
     async def _load_result(self, gave_up: GaveUp | None, warn: Callback) -> Exception | None:
-        """If the run ends now, also agree with the other nodes on its last round, and load that."""
+        """Load the newest commits. If the run ends now, agree on its last round, and load that."""
         job = self.job
         reason = self._reason
-        failed = None if self._has_moved_unseen else await super()._load_result(gave_up, warn)
+        failed = None if self._has_moved_unseen else await self._load_newest(warn, gave_up)
         if reason is StopReason.DONE and job.length.total is None:
             job.length.is_cut_short |= not (gave_up or job.is_stopping())
         may_wait = not (
@@ -146,14 +151,9 @@ class RunningNode(core.RunningNode):
             failed = await self._load_newest(warn)
         return failed
 
-    @override
-    async def _takes_commits(self) -> bool:
-        """Judge by the ledger. Only commits that hold the model's training may replace it."""
-        self.outcome = self.outcome_without_nan(
-            self._reason, has_moved_unseen=self._has_moved_unseen
-        )
-        self.learner.model_state.keeps_own = self.holdings().lacks_state
-        return not self.outcome.keeps_weights
+    async def _load_newest(self, warn: Callback, gave_up: GaveUp | None = None) -> Exception | None:
+        max_wait = self.limited(self.shared_state.max_wait)
+        return await self._steps.load_newest(max_wait, warn, gave_up)
 
     def _with_own_count(self, reason: StopReason) -> StopReason:
         """Return ``DONE`` also for a script that states no plan, but has made the job's steps."""
@@ -196,7 +196,6 @@ class RunningNode(core.RunningNode):
                 is_excused=has_others and not (self.job.is_ending or shared_state.outage.is_on)
             )
 
-    @override
     def _needs_flush(self) -> bool:
         """Whether the node's last steps must reach the run. Without a flush, they are dropped."""
         snapshots = self.learner.snapshots
@@ -207,7 +206,7 @@ class RunningNode(core.RunningNode):
         if ledger.goals and ledger.is_finished:  # they are repeats
             return False
         return bool(
-            super()._needs_flush()
+            self.run.algorithm.flush_on_close
             or self.learner.signal
             or self.job.needs_all_steps
             or self._reason is StopReason.DONE
@@ -236,8 +235,8 @@ class RunningNode(core.RunningNode):
         _, for_call = self._seconds_after_signal()
         return min(seconds, for_call) if self.learner.signal else seconds
 
-    @override
-    def _has_run_out_of_time(self) -> float | None:
+    def _passed_limit(self) -> float | None:
+        """Return the time for the rounds after a signal, once it is over."""
         now = self._executors.clock.now()
         if self.learner.signal:
             self._signalled_at = min(self._signalled_at, now)

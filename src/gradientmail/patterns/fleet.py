@@ -13,7 +13,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.lease_book import LeaseBook
 from gradientmail.core.exchange.records import BEAT_SECONDS, Beat
 from gradientmail.mailbox.blocking import BlockingMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.utils.open_sessions import OpenSession, process_tag
 
 
@@ -34,7 +34,7 @@ class Fleet:
         self, store: BlockingMailbox, learner: str, session: Callable[[], OpenSession | None]
     ) -> None:
         """``session`` returns the reader's session, if one is open in this process."""
-        self._exchange = Exchange(store.mailbox)
+        self._exchange = ExtendedExchange(store.mailbox)
         self._clock = store.clock
         self._learner = learner
         self._session = session

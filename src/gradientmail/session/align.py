@@ -39,7 +39,7 @@ from gradientmail.node.arguments import (
     store_at,
     store_in_use,
 )
-from gradientmail.node.records import Exchange, ExtendedManifest
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest
 from gradientmail.node.run import matching_run
 from gradientmail.session.constants import to_load
 from gradientmail.session.ranks.process_group import connect
@@ -123,7 +123,7 @@ def _load(
         )
     store = BlockingMailbox(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
-        exchange = Exchange(store.mailbox)
+        exchange = ExtendedExchange(store.mailbox)
         manifest = ExtendedManifest.of_optional(store.call(find_manifest(exchange)))
         if manifest is None:
             raise _no_run(mailbox)

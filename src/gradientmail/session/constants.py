@@ -17,7 +17,7 @@ from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.features.admission.frozen import ROUNDING, to_hold
 from gradientmail.features.model_state.keys import CONSTANTS
 from gradientmail.features.model_state.stored_constants import read_constants, store_constants
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 
 type Call = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the node's background thread, and returns its result."""
@@ -26,7 +26,7 @@ LARGEST_FLOAT16 = 65504.0
 _LOCAL = 'buffers="local"'
 
 
-def share_constants(node: RunningNode, call: Call, *, states_change: bool) -> None:
+def share_constants(node: JobNode, call: Call, *, states_change: bool) -> None:
     """Store this node's constants or load the run's. Call it before the node's first step.
 
     A node that ``states_change`` replaces the run's values, except in newly drawn layers.

@@ -13,7 +13,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.events import Callback
 from gradientmail.features.diagnostics.same_batches import FirstBatches
 from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 from gradientmail.session.queue_units import PendingUnits
 from gradientmail.session.start_comparison import StartComparison
 from gradientmail.utils.loop_thread import LoopThread
@@ -46,7 +46,7 @@ class DataServices:
     @classmethod
     def start(
         cls,
-        node: RunningNode,
+        node: JobNode,
         thread: LoopThread,
         own: Parameters,
         *,

@@ -8,10 +8,10 @@ from gradientmail.features.diagnostics.progress import MeanSpeeds
 from gradientmail.features.diagnostics.speedups import speedup_of
 from gradientmail.features.job.outcome import Outcome
 from gradientmail.features.job.stop_reasons import StopReason
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 
 
-def warnings_at_close(node: RunningNode, reason: StopReason) -> Iterator[Event]:
+def warnings_at_close(node: JobNode, reason: StopReason) -> Iterator[Event]:
     """Yield warnings if the run lacks the node's steps, or is left unfinished."""
     learner = node.learner
     moved_unseen = node.outcome is Outcome.UNCOUNTED
@@ -23,7 +23,7 @@ def warnings_at_close(node: RunningNode, reason: StopReason) -> Iterator[Event]:
         yield unfinished
 
 
-def _is_left_out(node: RunningNode) -> bool:
+def _is_left_out(node: JobNode) -> bool:
     """Whether ``stop --node`` or outlier clipping drops this node's steps. Both warn too."""
     job = node.shared_state.job
     parts = filter(None, (record.part_of(node.learner.name) for record in job.records))
@@ -31,7 +31,7 @@ def _is_left_out(node: RunningNode) -> bool:
 
 
 def closed(
-    node: RunningNode, speeds: MeanSpeeds, reason: StopReason | None, *, has_failed: bool
+    node: JobNode, speeds: MeanSpeeds, reason: StopReason | None, *, has_failed: bool
 ) -> Closed:
     """Return a node's last event. Only a clean close has a ``reason``."""
     clean = reason is not None

@@ -14,7 +14,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.features.admission.admission import LATE
 from gradientmail.features.job.keys import END, early_stop_key
 from gradientmail.node.arguments import reopened, store_at
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import read_run
 from gradientmail.session.lookup import commit_log
 from gradientmail.utils.loop_thread import LoopThread
@@ -22,7 +22,7 @@ from gradientmail.utils.loop_thread import LoopThread
 LOOK_SECONDS = 10.0
 
 
-async def is_unfinished(exchange: Exchange) -> bool:
+async def is_unfinished(exchange: ExtendedExchange) -> bool:
     """Whether the mailbox holds no run that is finished, or that has stopped early."""
     manifest = await exchange.manifest()
     if manifest is None:
@@ -35,7 +35,7 @@ async def is_unfinished(exchange: Exchange) -> bool:
 
 
 def sees_unfinished(
-    mailbox: Any, look: Callable[[Exchange], Coroutine[Any, Any, bool]] = is_unfinished
+    mailbox: Any, look: Callable[[ExtendedExchange], Coroutine[Any, Any, bool]] = is_unfinished
 ) -> bool:
     """Look at the mailbox once, without retries. If that fails, nothing has been seen."""
     if os.environ.get("RANK", "0") != "0":  # only a node's first rank uses the mailbox
@@ -44,7 +44,7 @@ def sees_unfinished(
     with suppress(Exception):  # joining reports the error
         try:
             store = reopened(store_at(mailbox, create=False), create=False)
-            return thread.call(look(Exchange(store)), LOOK_SECONDS)
+            return thread.call(look(ExtendedExchange(store)), LOOK_SECONDS)
         except FileNotFoundError:
             return True
         finally:

@@ -9,22 +9,22 @@ from gradientmail.features.job.ledger import JobLedger
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
 
 
 def read_run[T](
-    mailbox: Mailbox | str | Path, read: Callable[[Exchange], Coroutine[Any, Any, T]]
+    mailbox: Mailbox | str | Path, read: Callable[[ExtendedExchange], Coroutine[Any, Any, T]]
 ) -> T:
     """Return what ``read`` finds in the run, without joining it."""
     store = BlockingMailbox(reopened(store_at(mailbox)), "gradientmail-manifest")
     try:
-        return store.call(read(Exchange(store.mailbox)))
+        return store.call(read(ExtendedExchange(store.mailbox)))
     finally:
         store.stop()
 
 
-async def commit_log(exchange: Exchange, run: ExtendedRun) -> CommitLog:
+async def commit_log(exchange: ExtendedExchange, run: ExtendedRun) -> CommitLog:
     """Return the run's newest commits."""
     commits = CommitLog(exchange, len(run.fragments))
     await commits.find_end()
@@ -33,14 +33,14 @@ async def commit_log(exchange: Exchange, run: ExtendedRun) -> CommitLog:
 
 def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
     """Return the id of the run in ``mailbox``, or None if there is no run."""
-    manifest = read_run(mailbox, Exchange.manifest)
+    manifest = read_run(mailbox, ExtendedExchange.manifest)
     return None if manifest is None else manifest.run_id
 
 
 def ledger_in(mailbox: Mailbox | str | Path) -> JobLedger | None:
     """Return what the run in ``mailbox`` holds, or None if there is no run."""
 
-    async def read(exchange: Exchange) -> JobLedger | None:
+    async def read(exchange: ExtendedExchange) -> JobLedger | None:
         manifest = await exchange.manifest()
         if manifest is None:
             return None

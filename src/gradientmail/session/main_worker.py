@@ -50,7 +50,7 @@ from gradientmail.node.arguments import (
     store_at,
 )
 from gradientmail.node.failed_attempt import CHECKPOINTED
-from gradientmail.node.joiner import Joiner, Request
+from gradientmail.node.joiner import JobJoiner, Request
 from gradientmail.node.learner import ExtendedLearner
 from gradientmail.node.rescue import Rescue
 from gradientmail.node.seeds import claim_seed, seed_of_creator
@@ -148,7 +148,7 @@ class MainWorker(Worker):
         node = at_once(joiner.join_job(self.parameters, arguments.algorithm, request))
         self._node = node
         share_constants(node, self.thread.call, states_change="frozen" in arguments.intent.changes)
-        self.main_role = MainRole(node, store, self.thread)
+        self.main_role = MainRole(node.syncer, node.shared_state, store, self.thread)
         self._watch_rates(arguments.statement)
         run = node.run
         if joiner.has_created:
@@ -225,7 +225,7 @@ class MainWorker(Worker):
 
     def _start(
         self, arguments: SessionArguments, settings: ExtendedSettings, store: Mailbox
-    ) -> Joiner:
+    ) -> JobJoiner:
         """Bind the model, and start the background thread."""
         leader = self._leader
         emit = self._emit
@@ -257,7 +257,7 @@ class MainWorker(Worker):
         thread.gives_way = lambda: shared_state.is_copying
         call = partial(inline, thread.call)
         executors = Executors(offload=thread.offload, hashing=thread.hash, call=call)
-        joiner = Joiner(
+        joiner = JobJoiner(
             store, for_store(settings, store), backend, shared_state, executors, self._news
         )
         self._connection = joiner.connection

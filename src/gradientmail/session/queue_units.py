@@ -20,7 +20,7 @@ from gradientmail.features.queues.keys import (
     notes_prefix,
     parse_note_key,
 )
-from gradientmail.node.running_node import RunningNode
+from gradientmail.node.running_node import JobNode
 
 LOOKAHEAD_STEPS = 2
 """A trainer prefetches, so it trains on a unit's last batch up to this many steps later."""
@@ -39,7 +39,7 @@ class PendingUnits:
     The training thread calls ``add`` and ``idle``, and all else runs on the background thread.
     """
 
-    def __init__(self, node: RunningNode, notify: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, node: JobNode, notify: Callable[[Callable[[], None]], None]) -> None:
         """``notify`` schedules a function on the background thread."""
         syncer = node.syncer
         self._node = node

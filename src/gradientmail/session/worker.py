@@ -106,7 +106,7 @@ class Worker(JobWorker):
     def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
         """Finish this node's rounds, and leave the run.
 
-        ``reason`` is as in ``RunningNode.finish``. ``cause`` is recorded if the script has left.
+        ``reason`` is as in ``JobNode.finish``. ``cause`` is recorded if the script has left.
         """
 
     @abstractmethod

@@ -11,7 +11,7 @@ from gradientmail.core.exchange.records import MANIFEST_LIMIT, expect_key
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.node.records import Exchange, ExtendedRound, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedRound, ExtendedSnapshot
 from gradientmail.utils.clock import inline
 
 AT_ONCE = 64
@@ -106,7 +106,7 @@ async def all_keys(mailbox: Mailbox) -> Sequence[str]:
     return sorted(found)
 
 
-async def read_round(exchange: Exchange, number: int) -> ExtendedRound | None:
+async def read_round(exchange: ExtendedExchange, number: int) -> ExtendedRound | None:
     """Read a round's record; None if it is missing. Raises ``ProtocolError`` if it is damaged.
 
     A record also counts as damaged if the store fails on it alone.
@@ -121,7 +121,7 @@ async def read_round(exchange: Exchange, number: int) -> ExtendedRound | None:
         raise ProtocolError(str(error)) from None
 
 
-async def sound_round(exchange: Exchange, number: int) -> ExtendedRound | None:
+async def sound_round(exchange: ExtendedExchange, number: int) -> ExtendedRound | None:
     """Read a round's record; None if it is missing, damaged, or the store fails on it alone."""
     try:
         return await read_round(exchange, number)
@@ -130,7 +130,7 @@ async def sound_round(exchange: Exchange, number: int) -> ExtendedRound | None:
 
 
 async def with_unlisted(
-    exchange: Exchange, numbers: Sequence[int], first: int, last: int
+    exchange: ExtendedExchange, numbers: Sequence[int], first: int, last: int
 ) -> list[int]:
     """Add the rounds that closed during the listing. A folder may list only some of those."""
     found = set(numbers)
@@ -141,7 +141,9 @@ async def with_unlisted(
     return sorted(found)
 
 
-async def read_snapshot(exchange: Exchange, number: int, learner: str) -> ExtendedSnapshot | None:
+async def read_snapshot(
+    exchange: ExtendedExchange, number: int, learner: str
+) -> ExtendedSnapshot | None:
     """A snapshot record; None if it is missing or invalid."""
     raw = await exchange.snapshot(number, learner)
     if raw is None:

@@ -24,7 +24,7 @@ from gradientmail.features.model_state.stored_constants import read_constants
 from gradientmail.features.model_state.stored_state import read_state
 from gradientmail.features.model_state.versions import kept_states
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.node.run_keys import is_run_key
 from gradientmail.verification.commits import CommitChecker
@@ -95,7 +95,7 @@ class Verification:
         ``only`` takes the ``suspects`` of an earlier pass. Other payloads and records of rounds
         then count as sound without being read, because objects never change.
         """
-        self._exchange = Exchange(mailbox)
+        self._exchange = ExtendedExchange(mailbox)
         self._backend = backend
         self._on_payload = on_payload or _ignore
         self._only = only

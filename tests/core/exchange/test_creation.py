@@ -14,7 +14,7 @@ from gradientmail.core.exchange.records import Estimates, Ref
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest, ExtendedRound
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import payloads_in
 
@@ -97,19 +97,19 @@ def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool)
 
 def test_a_put_is_repeated_if_it_lost_to_a_record_that_does_not_exist() -> None:
     mailbox = Denying(CREATE_ATTEMPTS - 1)
-    assert asyncio.run(Exchange(mailbox).commit(RECORD)) is RECORD
+    assert asyncio.run(ExtendedExchange(mailbox).commit(RECORD)) is RECORD
     assert asyncio.run(mailbox.list("")) == (RECORD.key,)
 
 
 def test_a_record_that_can_neither_be_created_nor_read_is_reported() -> None:
     with pytest.raises(ProtocolError, match=f"{RECORD.key} can neither be created nor read"):
-        asyncio.run(Exchange(Denying(10**6)).commit(RECORD))
+        asyncio.run(ExtendedExchange(Denying(10**6)).commit(RECORD))
 
 
 def test_a_record_that_nobody_could_read_is_not_written() -> None:
     mailbox = MemoryMailbox()
     with pytest.raises(ProtocolError, match=r"round\.step is -1"):
-        asyncio.run(Exchange(mailbox).commit(replace(RECORD, step=-1)))
+        asyncio.run(ExtendedExchange(mailbox).commit(replace(RECORD, step=-1)))
     assert asyncio.run(mailbox.list("")) == ()
 
 
@@ -121,5 +121,5 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     plan = (tuple(spec.name for spec in many),)
     manifest = ExtendedManifest(many, plan, {}, (Ref(init, SHA256, 1),), "a")
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
-        asyncio.run(Exchange(mailbox).create_manifest(manifest))
+        asyncio.run(ExtendedExchange(mailbox).create_manifest(manifest))
     assert asyncio.run(mailbox.list("")) == ()

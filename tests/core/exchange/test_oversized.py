@@ -18,7 +18,7 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 
@@ -29,7 +29,7 @@ SHA = "0" * 64
 BLOB = layout.round_blob_key(3, SHA, ".safetensors")
 
 
-def exchange_over(folder: Path) -> Exchange:
+def exchange_over(folder: Path) -> ExtendedExchange:
     """An exchange over a folder in which every object is huge."""
     for key in (
         layout.MANIFEST,
@@ -44,7 +44,7 @@ def exchange_over(folder: Path) -> Exchange:
         with path.open("wb") as file:
             os.truncate(file.fileno(), HUGE)
     box = CountingMailbox(FilesystemMailbox(folder))
-    return Exchange(box)
+    return ExtendedExchange(box)
 
 
 def test_an_oversized_manifest_record_or_payload_is_an_error(tmp_path: Path) -> None:

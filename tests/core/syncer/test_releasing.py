@@ -35,7 +35,7 @@ from gradientmail.features.recipes import base as recipes
 from gradientmail.features.scratch.folder import Scratch
 from gradientmail.features.scratch.mapped_files import MappedFiles
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.records import Exchange, ExtendedManifest, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedManifest, ExtendedSnapshot
 from gradientmail.node.run import read_run
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.utils.buffers import HOST, BufferPool
@@ -73,7 +73,7 @@ class Round:
         take: Callable[[int], memoryview] = HOST.take,
         overflow: Scratch | None = None,
     ) -> None:
-        self.exchange = Exchange(mailbox or Viewing())
+        self.exchange = ExtendedExchange(mailbox or Viewing())
         self.payloads = PayloadCache(self.exchange.mailbox, offload=inline, take=take)
         algorithm = gm.DiLoCo(
             sync_every=2,

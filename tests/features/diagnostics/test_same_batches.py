@@ -16,7 +16,7 @@ from gradientmail.features.diagnostics.same_batches import (
     compare,
     histogram,
 )
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 def start(curve, noise, seed):
@@ -47,7 +47,7 @@ def test_nor_is_it_in_a_short_job():
 
 def test_the_mailbox_keeps_few_starts_and_a_damaged_one_is_passed_over():
     async def main():
-        exchange = Exchange(store := gm.MemoryMailbox())
+        exchange = ExtendedExchange(store := gm.MemoryMailbox())
         await store.put_if_absent(start_key(0), b"{")
         for n in (*range(2 * SLOTS), 3):
             assert await compare(exchange, Start(f"n{n}", str(n))) is None

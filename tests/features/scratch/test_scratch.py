@@ -18,10 +18,10 @@ from tests.simulator.simulator import simulate
 
 import gradientmail as gm
 from gradientmail import events
+from gradientmail.core.joiner import Joiner
 from gradientmail.features.scratch import budget, mapped_files
 from gradientmail.features.scratch import folder as scratch
 from gradientmail.features.scratch.mapped_files import MappedFiles, is_mapped
-from gradientmail.node.joiner import Joiner
 from gradientmail.utils.buffers import BufferPool
 
 linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads /proc")
@@ -146,7 +146,7 @@ def test_a_file_lives_as_long_as_any_view(tmp_path):
 
 def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, request, sized):
     """Random schedules of faults, in which calls of the disk also fail, lag and hang."""
-    enter = Joiner._download
+    enter = Joiner.download
     drawn = Counter()
     random = Random()
 
@@ -163,11 +163,11 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
         files.writable &= random.random() < 0.7
         parts = {"memory": joiner._pool.take, "clock": joiner._clock, "emit": joiner._emit}
         folder = scratch.Scratch(files, offload=disk, **parts)
-        joiner._memory = folder
-        joiner._overflow = folder
+        joiner.memory = folder
+        joiner.overflow = folder
         return enter(joiner, *arguments)
 
-    monkeypatch.setattr(Joiner, "_download", enter_with_scratch)
+    monkeypatch.setattr(Joiner, "download", enter_with_scratch)
     monkeypatch.setattr(scratch, "TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
     monkeypatch.setattr("gradientmail.core.syncer.context.deltas_in_memory", lambda *_: (1, 1))

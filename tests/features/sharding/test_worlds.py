@@ -21,7 +21,7 @@ from gradientmail.features.sharding.cursors import RETAINED, read_cursor
 from gradientmail.features.sharding.grant_queue import TIMEOUT_SECONDS, GrantSource
 from gradientmail.features.sharding.keys import CURSORS, cursor_prefix
 from gradientmail.features.sharding.order import shuffled
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.utils.spans import union
 
 NAME = "0" * 32
@@ -346,7 +346,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
         await sleeper.pause(40)
 
     async def cursors_of_forks():
-        exchange = Exchange(archive)
+        exchange = ExtendedExchange(archive)
         run = fleet.loops[0].node.node.context.run
         return [await cursors_at(exchange, run, number, pytest.fail) for number in fork_rounds]
 

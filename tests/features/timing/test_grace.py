@@ -17,7 +17,7 @@ from gradientmail.events import (
     TookOver,
 )
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 def slowed(store, seconds):
@@ -268,7 +268,7 @@ def test_a_flush_does_not_wait_in_each_round_for_a_learner_that_is_absent():
 @pytest.mark.full_size
 def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatch):
     asked = Counter()
-    snapshot = Exchange.snapshot
+    snapshot = ExtendedExchange.snapshot
 
     async def counted(exchange, number, learner):
         asked[number] += learner.startswith("dead")
@@ -283,6 +283,6 @@ def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatc
         nodes = [world.node(f"n{i}", step_seconds=1 + 0.15 * i, **options) for i in range(4)]
         await train_together(nodes, 150)
 
-    monkeypatch.setattr(Exchange, "snapshot", counted)
+    monkeypatch.setattr(ExtendedExchange, "snapshot", counted)
     run_virtual(main, limit_seconds=5000)
     assert 0 < max(asked.values()) < 50

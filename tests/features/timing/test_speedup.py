@@ -17,7 +17,7 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.events.speedup import Speedup
 from gradientmail.features.timing.loop_load import LoopLoad
-from gradientmail.node.records import Exchange, ExtendedSnapshot
+from gradientmail.node.records import ExtendedExchange, ExtendedSnapshot
 
 BATCH = 8
 
@@ -46,7 +46,7 @@ def after(world, *parts):
         for together in parts:
             await asyncio.gather(*(part() for part in together))
         seconds = asyncio.get_running_loop().time() - began
-        exchange = Exchange(world.archive)
+        exchange = ExtendedExchange(world.archive)
         now = world.nodes[0].clock.wall()
         return await read_status(exchange, await find_run(exchange, ""), now), seconds
 

@@ -12,7 +12,7 @@ from gradientmail import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox import bucket
 from gradientmail.mailbox.base import Throttled, Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.utils.clock import MonotonicClock
 
 APART_SECONDS = bucket.APART_SECONDS
@@ -77,7 +77,7 @@ def test_an_object_that_the_store_fails_to_read_may_be_damaged(box, proxy, fault
 
 def test_a_write_whose_answer_was_lost_is_recognized(box, proxy):
     store = RetryingMailbox(box, clock=MonotonicClock(), random=Random(1))
-    exchange = Exchange(store)
+    exchange = ExtendedExchange(store)
     for learner, wins in ("a", True), ("b", False):
         proxy.decide = first(1, Fault("drop after"), "PUT")
         assert asyncio.run(exchange.claim(3, 1, learner)) is wins

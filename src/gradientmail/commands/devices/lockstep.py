@@ -17,7 +17,7 @@ from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.commands.runs.records import read_records
 from gradientmail.features.metrics.fields import LOSS
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.session.session import Session
 
 ALGORITHM = DiLoCo(
@@ -114,7 +114,7 @@ def _train(case: Case, sessions: Sessions, device: torch.device) -> dict[str, Te
 
 
 def _recorded_losses(mailbox: MemoryMailbox) -> Tensor:
-    records = asyncio.run(read_records(Exchange(mailbox), range(ROUNDS)))
+    records = asyncio.run(read_records(ExtendedExchange(mailbox), range(ROUNDS)))
     losses = [
         dict(part.metrics).get(LOSS) or math.nan
         for record in records

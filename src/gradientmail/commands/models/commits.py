@@ -15,7 +15,7 @@ from gradientmail.events.advice import option
 from gradientmail.features.metrics.best import best_of
 from gradientmail.features.model_state.stored_state import StoredState, state_at
 from gradientmail.features.model_state.transfers import download_state
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import OUTSIDE, TensorSpec, is_spectral
@@ -29,7 +29,7 @@ class CommittedModel:
     Call ``find``, then ``read``.
     """
 
-    def __init__(self, exchange: Exchange, run: ExtendedRun, wanted: int | None) -> None:
+    def __init__(self, exchange: ExtendedExchange, run: ExtendedRun, wanted: int | None) -> None:
         self._exchange = exchange
         self._run = run
         self._wanted = wanted

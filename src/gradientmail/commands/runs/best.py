@@ -6,14 +6,17 @@ from gradientmail.commands.runs.records import newest_round, shown_value
 from gradientmail.features.metrics.best import best_after, recent_offers
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.features.metrics.fields import Best
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun
 
 BEST_HELP = "use the model with the best evaluation, as shown by status -v"
 
 
 async def best_of(
-    exchange: Exchange, run: ExtendedRun, latest: ExtendedRound | None, stored: Sequence[Evaluation]
+    exchange: ExtendedExchange,
+    run: ExtendedRun,
+    latest: ExtendedRound | None,
+    stored: Sequence[Evaluation],
 ) -> Best | None:
     """The state that the trainers have ended with, or else the best by all evaluations."""
     log = EvaluationLog(exchange.mailbox, exchange.run_id)
@@ -21,7 +24,7 @@ async def best_of(
     return settled or best_after(run, latest, recent_offers(run, latest, stored))
 
 
-async def read_best(exchange: Exchange, run: ExtendedRun) -> Best:
+async def read_best(exchange: ExtendedExchange, run: ExtendedRun) -> Best:
     """The run's best state; ``ValueError`` if it has none."""
     stored = await EvaluationLog(exchange.mailbox, exchange.run_id).summary()
     newest = await newest_round(exchange, run)

@@ -21,7 +21,7 @@ from gradientmail.features.metrics.evaluations import (
 )
 from gradientmail.features.metrics.fields import Best
 from gradientmail.features.metrics.keys import EVALUATIONS_ALL
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import read_concurrently, sound_round
 
@@ -100,7 +100,7 @@ class History:
         return stretches
 
 
-async def read_history(exchange: Exchange, run: ExtendedRun, url: str) -> History:
+async def read_history(exchange: ExtendedExchange, run: ExtendedRun, url: str) -> History:
     """Read up to ``MOST_RECORDS`` records and ``MOST_BATCHES`` batches of evaluations."""
     # Evaluations come first, so that none of a live run is newer than the last record.
     batch_keys = await exchange.keys(EVALUATIONS_ALL)
@@ -140,7 +140,7 @@ def _sampled_rounds(rounds: int) -> Sequence[int]:
     return [start + offset for start in starts for offset in range(STRETCH_ROUNDS)]
 
 
-async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[ExtendedRound]:
+async def _read_rounds(exchange: ExtendedExchange, numbers: Sequence[int]) -> list[ExtendedRound]:
     records: list[ExtendedRound] = []
     async for _, record in read_concurrently(numbers, partial(sound_round, exchange)):
         if record is not None:
@@ -149,7 +149,7 @@ async def _read_rounds(exchange: Exchange, numbers: Sequence[int]) -> list[Exten
     return records
 
 
-async def _read_evaluations(exchange: Exchange, keys: Sequence[str]) -> list[Evaluation]:
+async def _read_evaluations(exchange: ExtendedExchange, keys: Sequence[str]) -> list[Evaluation]:
     log = EvaluationLog(exchange.mailbox, exchange.run_id)
     is_sampled = len(keys) > MOST_BATCHES
     # The summary has the newest values and the held-out loss's curve, which a sample might miss.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from gradientmail.commands.runs.records import read_records, step_metrics
 from gradientmail.features.metrics.evaluations import Evaluation, held_out_losses, is_held_out_loss
 from gradientmail.features.metrics.fields import LOSS, mean_loss
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
 
 MOST_KEPT = 20
@@ -33,7 +33,7 @@ class KeptRound:
 
 
 async def read_kept_rounds(
-    exchange: Exchange,
+    exchange: ExtendedExchange,
     run: ExtendedRun,
     newest: int,
     stored: Sequence[Evaluation],
@@ -74,7 +74,9 @@ def _with_evaluation(number: int, metric: str, evaluation: Evaluation | None) ->
     return KeptRound(number, metric, evaluation.value, (evaluation.round, evaluation.round))
 
 
-async def _with_training_loss(exchange: Exchange, number: int, cache: MeanCache) -> KeptRound:
+async def _with_training_loss(
+    exchange: ExtendedExchange, number: int, cache: MeanCache
+) -> KeptRound:
     rounds = range(number + 1)[-MEAN_ROUNDS:]
     key = (exchange.run_id, number)
     if key not in cache:

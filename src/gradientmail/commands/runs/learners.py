@@ -35,7 +35,7 @@ from gradientmail.features.departures.records import (
 )
 from gradientmail.features.diagnostics.model import is_outlier
 from gradientmail.features.job.keys import out_among
-from gradientmail.node.records import Exchange, ExtendedParticipant, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedParticipant, ExtendedRound
 
 type Contributions = Sequence[tuple[ExtendedRound, ExtendedParticipant]]
 
@@ -143,7 +143,7 @@ def gaps_of(records: Sequence[ExtendedRound]) -> list[float]:
     return [max(end - start, 0.0) for start, end in pairwise(times)]
 
 
-async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> NodeRecords:
+async def read_fleet(exchange: ExtendedExchange, leases: Sequence[str]) -> NodeRecords:
     """Read the nodes' records, and their heartbeats among the keys ``leases``."""
     beats = await read_beats(exchange, leases)
     journal = await list_journal(exchange)

@@ -26,7 +26,7 @@ from gradientmail.features.departures.node_states import PAUSE_SECONDS
 from gradientmail.features.job.holdings import CountReason
 from gradientmail.features.job.keys import END, early_stop_key, parse_stop_key
 from gradientmail.features.job.ledger import JobLedger
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import sound_round
 
@@ -97,7 +97,7 @@ def is_reached(stop: tuple[str, int] | None, newest: int, samples: int | None) -
     return (newest if unit == "round" else samples or 0) >= number
 
 
-async def observe(exchange: Exchange, run: ExtendedRun, now: float) -> Overview:
+async def observe(exchange: ExtendedExchange, run: ExtendedRun, now: float) -> Overview:
     """Like ``read_overview``, but wait briefly for another round if only clocks say none comes."""
     overview = await read_overview(exchange, run, now)
     age = overview.commit_seconds or 0.0
@@ -115,7 +115,7 @@ async def observe(exchange: Exchange, run: ExtendedRun, now: float) -> Overview:
 
 
 async def read_overview(
-    exchange: Exchange,
+    exchange: ExtendedExchange,
     run: ExtendedRun,
     now: float,
     *,
@@ -186,7 +186,7 @@ async def read_overview(
 
 
 async def _ledger(
-    exchange: Exchange, run: ExtendedRun, records: Sequence[ExtendedRound]
+    exchange: ExtendedExchange, run: ExtendedRun, records: Sequence[ExtendedRound]
 ) -> JobLedger:
     """Return the run's ledger as of the last of these ``records``."""
     newest = range(records[-1].round + 1)[-len(run.fragments) :] if records else ()
@@ -219,7 +219,7 @@ def _age_by_slow_aggregator(
 
 
 async def _earlier_records(
-    exchange: Exchange, records: Sequence[ExtendedRound], fleet: NodeRecords
+    exchange: ExtendedExchange, records: Sequence[ExtendedRound], fleet: NodeRecords
 ) -> list[ExtendedRound]:
     """Sample over ``PAUSE_SECONDS`` before ``records``, if a lease's holder is in none of them."""
     gaps = gaps_of(records)
@@ -239,7 +239,7 @@ def _round_seconds(records: Sequence[ExtendedRound], joined: float) -> float | N
 
 
 async def _pending_stop(
-    exchange: Exchange,
+    exchange: ExtendedExchange,
     run: ExtendedRun,
     stop: tuple[str, int] | None,
     records: Sequence[ExtendedRound],

@@ -8,12 +8,15 @@ from gradientmail.errors import ProtocolError
 from gradientmail.features.sharding.cursors import Cursor, read_cursor
 from gradientmail.features.sharding.keys import CURSORS, cursor_key, parse_cursor_key
 from gradientmail.features.sharding.upgrade.grants import uncommitted
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
 
 
 async def cursors_at(
-    exchange: Exchange, run: ExtendedRun, last: int, on_damage: Callable[[ProtocolError], None]
+    exchange: ExtendedExchange,
+    run: ExtendedRun,
+    last: int,
+    on_damage: Callable[[ProtocolError], None],
 ) -> dict[str, Cursor]:
     """Return each data set's cursor for a fork that starts from round ``last``.
 

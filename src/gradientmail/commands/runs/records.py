@@ -9,7 +9,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.features.metrics import evaluations as stored
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss
 from gradientmail.features.metrics.fields import LOSS
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun
 from gradientmail.verification.reading import sound_round
 
@@ -19,7 +19,7 @@ LONGEST_GAP = 100
 """An invalid record after more than this many missing ones is a stray object, not the run's end."""
 
 
-async def newest_round(exchange: Exchange, run: ExtendedRun) -> int:
+async def newest_round(exchange: ExtendedExchange, run: ExtendedRun) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
     The aggregator claims the next round with each commit, so the newest claim usually gives the
@@ -48,7 +48,7 @@ async def newest_round(exchange: Exchange, run: ExtendedRun) -> int:
     return newest
 
 
-async def read_records(exchange: Exchange, numbers: Iterable[int]) -> list[ExtendedRound]:
+async def read_records(exchange: ExtendedExchange, numbers: Iterable[int]) -> list[ExtendedRound]:
     """The readable records of these rounds, in order."""
     found = await asyncio.gather(*(sound_round(exchange, number) for number in numbers))
     return [record for record in found if record is not None]

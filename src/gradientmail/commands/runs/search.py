@@ -8,7 +8,7 @@ from gradientmail.core.exchange import layout
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.base import Mailbox, is_key
 from gradientmail.mailbox.browsing import Subfolder, folder_lister
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run_keys import FOLDERS
 from gradientmail.verification.reading import read_concurrently
 
@@ -36,7 +36,7 @@ async def find_runs(mailbox: Mailbox, now: float, on_progress: Callable[[int], N
     async def search(prefix: str) -> Sequence[str]:
         """Note the run in this folder, if any. Return the folders that are searched next."""
         names = {f"{name}/" for name in await folders_in(prefix) if is_key(name)}
-        exchange = Exchange(Subfolder(mailbox, prefix))
+        exchange = ExtendedExchange(Subfolder(mailbox, prefix))
         if names & SIGNS and await holds_run(exchange):
             found.runs[prefix[:-1]] = await read_summary(exchange, now)
             names -= set(FOLDERS)

@@ -26,7 +26,7 @@ from gradientmail.features.job.keys import END, early_stop_key
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.features.metrics.fields import Best, mean_loss
 from gradientmail.features.sharding.keys import CATALOG
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun
 
 OLDER = 14
@@ -126,7 +126,7 @@ class Status:
 
 
 async def read_status(
-    exchange: Exchange, run: ExtendedRun, now: float, cache: MeanCache | None = None
+    exchange: ExtendedExchange, run: ExtendedRun, now: float, cache: MeanCache | None = None
 ) -> Status:
     """Read the state at the time ``now``. Repeated calls save requests by sharing a ``cache``."""
     if cache is None:
@@ -194,7 +194,7 @@ async def read_status(
     )
 
 
-async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
+async def _ignores_stop(exchange: ExtendedExchange, overview: Overview) -> bool:
     """Whether a node in the newest round had joined before the run reached its stop request."""
     if overview.passed_stop is None:
         return False
@@ -210,7 +210,7 @@ async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
 
 
 async def _losses(
-    exchange: Exchange, recent: range, records: Sequence[ExtendedRound]
+    exchange: ExtendedExchange, recent: range, records: Sequence[ExtendedRound]
 ) -> tuple[tuple[int, float], ...]:
     older = await read_records(exchange, range(0, recent.start, 1 + recent.start // OLDER))
     means = [(record.round, mean_loss([record])) for record in (*older, *records)]
@@ -218,7 +218,7 @@ async def _losses(
 
 
 async def _period(
-    exchange: Exchange, run: ExtendedRun, recent: range, records: Sequence[ExtendedRound]
+    exchange: ExtendedExchange, run: ExtendedRun, recent: range, records: Sequence[ExtendedRound]
 ) -> int | None:
     # A sync interval of 24 fragments lies between 25 records, and its rounds may be far from equal.
     before = await read_records(exchange, range(recent.start)[-1:])
@@ -231,7 +231,7 @@ def _cosines(run: ExtendedRun, records: Sequence[ExtendedRound]) -> list[float |
 
 
 async def _first_cosine(
-    exchange: Exchange, run: ExtendedRun, learners: Sequence[LearnerStatus]
+    exchange: ExtendedExchange, run: ExtendedRun, learners: Sequence[LearnerStatus]
 ) -> float | None:
     first = await read_records(exchange, range(FIRST_ROUNDS))
     live = {found.learner for found in learners if found.state == "live"}
@@ -242,7 +242,7 @@ async def _first_cosine(
 
 
 async def _damaged(
-    exchange: Exchange, recent: range, records: Sequence[ExtendedRound]
+    exchange: ExtendedExchange, recent: range, records: Sequence[ExtendedRound]
 ) -> tuple[int, ...]:
     if not recent and await exchange.damage_of(0):
         return (0,)

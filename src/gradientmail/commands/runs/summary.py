@@ -22,7 +22,7 @@ from gradientmail.features.admission.liveness import read_beats
 from gradientmail.features.departures.records import UNPLANNED
 from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.model_state.keys import parse_state_key
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.node.run_keys import is_run_key
 
@@ -82,7 +82,7 @@ def cells_of(summary: Summary, now: float) -> tuple[str, ...]:
     )
 
 
-async def holds_run(exchange: Exchange) -> bool:
+async def holds_run(exchange: ExtendedExchange) -> bool:
     """Whether a store holds a run, or what is left of one.
 
     The manifest is no proof, since other programs have files of that name too.
@@ -93,7 +93,7 @@ async def holds_run(exchange: Exchange) -> bool:
     return await exchange.mailbox.get(layout.round_key(0)) is not None
 
 
-async def read_summary(exchange: Exchange, now: float) -> Summary:
+async def read_summary(exchange: ExtendedExchange, now: float) -> Summary:
     """Summarize a store that ``holds_run``, at the time ``now``."""
     try:
         manifest = await find_manifest(exchange)
@@ -133,14 +133,14 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
     )
 
 
-async def _lease_holders(exchange: Exchange, now: float) -> tuple[str, ...]:
+async def _lease_holders(exchange: ExtendedExchange, now: float) -> tuple[str, ...]:
     """The live nodes of a run that has no readable rounds."""
     beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
     learners = learners_of(NodeRecords(beats), Rounds([], fragments=1), now)
     return tuple(node.learner for node in learners if node.is_alive)
 
 
-async def _payload_bytes(exchange: Exchange, run: ExtendedRun) -> int:
+async def _payload_bytes(exchange: ExtendedExchange, run: ExtendedRun) -> int:
     """A listing gives no sizes, so they come from the records that refer to the payloads."""
     total = sum(ref.size for ref in run.manifest.init)
     commits = defaultdict[int, list[str]](list)

@@ -14,7 +14,7 @@ from gradientmail.features.admission.jobs import JobLog
 from gradientmail.features.departures.keys import departure_key, journal_key
 from gradientmail.features.departures.node_histories import JOINED, LOST, MERGES, end_of
 from gradientmail.features.departures.records import read_details
-from gradientmail.node.records import Exchange, ExtendedRound
+from gradientmail.node.records import ExtendedExchange, ExtendedRound
 from gradientmail.verification.reading import read_concurrently
 
 MOST_EVENTS = 300
@@ -44,7 +44,7 @@ class Happening(NamedTuple):
 
 
 async def read_timeline(
-    exchange: Exchange, fleet: NodeRecords, records: Sequence[ExtendedRound]
+    exchange: ExtendedExchange, fleet: NodeRecords, records: Sequence[ExtendedRound]
 ) -> tuple[list[Happening], int]:
     """Return up to ``MOST_EVENTS`` events in order, and the number of those that are left out."""
     events = [*_recorded(exchange.run_id, fleet), *_in_rounds(records)]
@@ -58,7 +58,7 @@ async def read_timeline(
     return sorted(timeline), max(len(events) - MOST_EVENTS, 0)
 
 
-async def _changes(exchange: Exchange) -> list[Happening]:
+async def _changes(exchange: ExtendedExchange) -> list[Happening]:
     log = JobLog(exchange.mailbox, exchange.run_id)
     keys = (await log.keys())[1:][-MOST_EVENTS:]
     return [

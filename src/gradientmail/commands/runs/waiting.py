@@ -9,7 +9,7 @@ from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.features.admission.liveness import USUAL_TIMEOUT, Liveness, timeout_of
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 POLL_SECONDS = 10.0
 STALL_PATIENCES = 6
@@ -49,7 +49,7 @@ class _Watcher:
         self._on_wait = on_wait
         self._url = url
         self._patience = patience
-        self._exchange: Exchange | None = None
+        self._exchange: ExtendedExchange | None = None
         self._signs: set[str] = set()
         self._has_begun = False
         self._without_rounds = 0.0
@@ -82,7 +82,7 @@ class _Watcher:
             return None
         return await self._judge(exchange)
 
-    async def _judge(self, exchange: Exchange) -> bool | None:
+    async def _judge(self, exchange: ExtendedExchange) -> bool | None:
         if await find_manifest(exchange) is None:
             self._on_wait(f"there is no run in {self._url} yet")
             return False if self.without_signs >= self._patience else None

@@ -16,7 +16,7 @@ from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import GradientMailError, MailboxRefused, ProtocolError
 from gradientmail.mailbox.base import Caution, Cautious, Mailbox
 from gradientmail.mailbox.description import check_new_run, description_of
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 SILENT_SECONDS = 20.0
 """A store that gives no answer for this long counts as unreachable."""
@@ -167,7 +167,7 @@ async def _many_keys(store: StoreTrial, most: int) -> str:
 
 
 async def _look_for_run(store: StoreTrial) -> str:
-    if await store.until_answered(partial(find_manifest, Exchange(store.reader))):
+    if await store.until_answered(partial(find_manifest, ExtendedExchange(store.reader))):
         return "one is here already: sessions with this address will join it"
     try:
         await check_new_run(store.writer)

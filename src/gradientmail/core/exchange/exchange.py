@@ -52,6 +52,8 @@ class Exchange:
     """
 
     types = RecordTypes()
+    placeholders = frozenset[bytes]()
+    """Objects that may take a round record's key. ``round`` reads them as no record."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
@@ -141,23 +143,18 @@ class Exchange:
             raise ProtocolError(f"{key} cannot be read: {error}. {advice}") from None
 
     def _decode_round(self, data: bytes) -> RoundRecord | None:
-        return _round_record(self.types.round, data)
+        return None if data in self.placeholders else _round_record(self.types.round, data)
 
     async def commit(self, record: RoundRecord) -> RoundRecord:
         """Create the round's record, and return the stored one.
 
         The stored record may be another node's. If it names the same payloads, this commit has
         landed: an earlier attempt's answer was lost, or another node committed the same bytes.
+        Raises ``ProtocolError`` if something other than a record has taken the key.
         """
         data = record.to_bytes()
         self._decode_round(data)  # raise now: a record that nobody can read would block the run
-        return (
-            await self._create(record.key, data, partial(self._read_winner, record.round)) or record
-        )
-
-    async def _read_winner(self, number: int) -> RoundRecord | None:
-        """Read the record that was there first."""
-        return await self.round(number)
+        return await self._create(record.key, data, partial(self.round, record.round)) or record
 
     async def _create[R](
         self, key: str, data: bytes, read: Callable[[], Awaitable[R | None]]

@@ -33,6 +33,7 @@ from gradientmail.features.admission.refusals import MOST_SHOWN, Refusals
 from gradientmail.features.admission.upgrade import jobs as upgrade
 from gradientmail.features.admission.upgrade.code import with_todays_hashes
 from gradientmail.features.job.keys import END
+from gradientmail.features.job.run_end import ending_of
 from gradientmail.features.model_state.keys import CONSTANTS, MODEL_FILES
 from gradientmail.features.sharding.catalog import Catalog
 from gradientmail.features.sharding.recognizer import has_several_data_sets
@@ -149,7 +150,7 @@ class Admission:
         self._statement = Statement()  # it holds the script's objects
         total = run.algorithm.total_samples
         self._is_finished = total is not None and (
-            poller.ending.is_due or await exchange.mailbox.get(END) is not None
+            ending_of(poller).is_due or await exchange.mailbox.get(END) is not None
         )
         self._is_back = (exchange.run_id, self._learner) in _joined
         is_late = (is_new or self._intent.has_seen_unfinished) and not self._is_back

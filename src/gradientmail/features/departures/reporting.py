@@ -35,6 +35,7 @@ from gradientmail.features.departures.records import (
     write_departure,
     write_entry,
 )
+from gradientmail.features.job.run_end import ending_of
 
 HEAD_START_SECONDS = 1.0
 """A node waits up to this many seconds for its record before it deletes its lease."""
@@ -51,7 +52,7 @@ class DepartureWriter:
         """Call it right after joining."""
         self._syncer = syncer
         self._shared_state = shared_state
-        self._takes_part = not syncer.poller.ending.is_due
+        self._takes_part = not ending_of(syncer.poller).is_due
         """False if the run was over already, so that this node only loads its result."""
         self._recording: asyncio.Task[None] | None = None
 
@@ -168,7 +169,7 @@ class DepartureReporter:
                     departures = await _look_up(syncer, {event.learner for event in events})
         finally:  # also if this node leaves meanwhile
             # At the run's end, a node deletes its lease first, and then waits for the last round.
-            usual = "finished" if syncer.poller.ending.is_due else ""
+            usual = "finished" if ending_of(syncer.poller).is_due else ""
             for event in together(_explained(event, departures, usual) for event in events):
                 self._emit(event)
         for departure in departures.values():

@@ -13,7 +13,7 @@ def resumed_state(
 ) -> Literal["finished", "ended", "stopped", "idle"] | None:
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = poller.commit_log.latest
-    if poller.ending.is_due:
+    if ending_of(poller).is_due:
         return "finished" if ending_of(poller).ledger.is_finished else "ended"
     if latest is not None and ending_of(poller).stops.is_passed(latest):
         return "stopped"

@@ -1,6 +1,6 @@
 """Decides how a node's job has ended, from what the run's ledger holds. Pure functions.
 
-Every loop and every trainer leaves through ``RunningNode.finish``, which asks ``outcome_of``.
+Every loop and every trainer leaves through ``JobNode.finish``, which asks ``outcome_of``.
 
 | outcome   | what has happened                                      | the model ends with |
 |-----------|--------------------------------------------------------|---------------------|

@@ -36,8 +36,8 @@ class JobRelay:
             job.stop_round = ending.stops.round
             context.emit(StopRequested(round=job.stop_round))
             job.shared.notify_learner()
-        if job.is_out != roster.is_out:
-            job.is_out = roster.is_out
+        if job.is_out != ending.is_out:
+            job.is_out = ending.is_out
             if job.is_out:
                 context.emit(TakenOut(learner=context.learner))
             job.shared.notify_learner()

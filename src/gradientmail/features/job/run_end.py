@@ -6,21 +6,19 @@ the key of its record, in a race with the aggregator that only one can win.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import override
 
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
-from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.polling.ending import Lifespan
+from gradientmail.core.syncer.polling.ending import Lifespan, Phase
 from gradientmail.core.syncer.polling.run_poller import RunPoller
+from gradientmail.errors import ProtocolError
 from gradientmail.features.job.keys import END, out_among
 from gradientmail.features.job.ledger import JobLedger, ledger_of
-from gradientmail.features.job.seals import RoundSealed, SealingExchange
+from gradientmail.features.job.seals import SealingExchange
 from gradientmail.features.job.stop_requests import StopRequests
-from gradientmail.utils.clock import Signal
 
 
 class RunEnd(Lifespan):
@@ -30,22 +28,24 @@ class RunEnd(Lifespan):
     thread.
     """
 
-    def __init__(
-        self, exchange: Exchange, run: Run, commit_log: CommitLog, changed: Signal
-    ) -> None:
+    def __init__(self, exchange: Exchange, run: Run, poller: RunPoller, learner: str) -> None:
+        """Follow what ``poller`` finds from now on. ``learner`` is this node's id."""
         if not isinstance(exchange, SealingExchange):
             raise TypeError("only an exchange that knows seals can end a run")
-        super().__init__(exchange, run, commit_log, changed)
-        self._exchange: SealingExchange = exchange
+        super().__init__(exchange)
+        self._store = exchange
+        self._learner = learner
         self._run = ConfiguredRun.of(run)
         self.stops = StopRequests(run.algorithm.in_flight)
-        self._commit_log = commit_log
-        self._changed = changed
+        self._commit_log = poller.commit_log
+        self._changed = poller.changed
         self._ledger = ledger_of(self._run, ())
         self.is_requested = False
         """Whether the mailbox holds a node's request to end the run."""
         self._barred_round: int | None = None
         """The round that is known to be sealed."""
+        poller.on_leases.append(self._read_leases)
+        poller.on_record.append(self.stops.decide)
 
     @property
     def ledger(self) -> JobLedger:
@@ -69,20 +69,32 @@ class RunEnd(Lifespan):
         """Whether the run's last round is committed."""
         return self._barred_round == self._commit_log.next_round
 
+    @property
+    def is_out(self) -> bool:
+        """Whether ``gradientmail stop --node`` has removed this node."""
+        return self._learner in self.excluded
+
+    @property
     @override
-    def begin(self) -> None:
+    def phase(self) -> Phase:
+        if self.is_over:
+            return Phase.OVER
+        return Phase.ENDING if self.is_due else Phase.TRAINING
+
+    async def begin(self) -> None:
+        """Call it once the node has joined. Requests to stop at earlier rounds are then ignored."""
+        await self.poll()
         self.stops.begin(self._commit_log.latest)
 
-    @override
-    def note_record(self, record: RoundRecord) -> None:
-        self.stops.decide(record)
-
-    @override
-    def read_leases(self, keys: Sequence[str]) -> frozenset[str]:
+    def _read_leases(self, keys: Sequence[str]) -> None:
+        """Look for requests to stop the run or single nodes, in a listing of ``leases/``."""
         self.stops.observe(keys, self._commit_log.latest)
         if END in keys:
             self.note_request()
-        return out_among(keys)
+        was_out = self.is_out
+        self.excluded = out_among(keys)
+        if self.is_out != was_out:
+            self._changed.set()
 
     def note_request(self) -> None:
         """The mailbox holds a request for the end."""
@@ -92,7 +104,7 @@ class RunEnd(Lifespan):
 
     async def request(self) -> None:
         """End the run for all nodes. They find the request when they list the leases."""
-        await self._exchange.mailbox.put_if_absent(END, b"{}")
+        await self._store.mailbox.put_if_absent(END, b"{}")
         self.note_request()
 
     async def poll(self) -> None:
@@ -100,23 +112,26 @@ class RunEnd(Lifespan):
         number = self._commit_log.next_round
         if not self.is_due or self.is_over:
             return
-        if await self._exchange.is_sealed(number):
+        if await self._store.is_sealed(number):
             self._note_barred(number)
-        elif self.is_complete or await self._exchange.has_ended_unsealed(self._commit_log.latest):
+        elif self.is_complete or await self._store.has_ended_unsealed(self._commit_log.latest):
             await self.seal()
 
     async def commit(self, record: RoundRecord) -> RoundRecord | None:
         """Commit a round as ``Exchange.commit`` does. None if the run is over."""
-        if not (self.is_complete and await self._exchange.seal(record.round)):
-            with suppress(RoundSealed):
-                return await self._exchange.commit(record)
+        if not (self.is_complete and await self._store.seal(record.round)):
+            try:
+                return await self._store.commit(record)
+            except ProtocolError:  # a seal takes the key, but reads as no record
+                if not await self._store.is_sealed(record.round):
+                    raise
         self._note_barred(record.round)
         return None
 
     async def seal(self) -> None:
         """Seal the next round. If an aggregator has committed it, read its record instead."""
         number = self._commit_log.next_round
-        if await self._exchange.seal(number):
+        if await self._store.seal(number):
             self._note_barred(number)
         else:
             await self._commit_log.read_next()

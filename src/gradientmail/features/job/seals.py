@@ -1,7 +1,5 @@
 """Seals, which end a run by taking the place of its next round's record."""
 
-from typing import override
-
 from gradientmail.algorithm.fields import FormatRound
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
@@ -12,23 +10,10 @@ SEAL = b'{"sealed":true}'
 """Takes the place of a round's record, so that the run ends before that round."""
 
 
-class RoundSealed(Exception):
-    """Raised by ``commit`` if a seal has taken the record's key first."""
-
-
 class SealingExchange(Exchange):
     """An ``Exchange`` that can seal a round. It reads a sealed round as one without a record."""
 
-    @override
-    def _decode_round(self, data: bytes) -> RoundRecord | None:
-        return None if data == SEAL else super()._decode_round(data)
-
-    @override
-    async def _read_winner(self, number: int) -> RoundRecord | None:
-        found = await self.round(number)
-        if found is None and await self.is_sealed(number):
-            raise RoundSealed
-        return found
+    placeholders = frozenset({SEAL})
 
     async def has_ended_unsealed(self, last: RoundRecord | None) -> bool:
         """Whether an earlier version has ended the run after its ``last`` round, without a seal."""

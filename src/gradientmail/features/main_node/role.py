@@ -20,7 +20,8 @@ from itertools import filterfalse
 
 from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.running_node import RunningNode
+from gradientmail.core.learner.shared_state import SharedState
+from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import GradientMailError, LearnerReplaced
 from gradientmail.events import MailboxCaution
 from gradientmail.events.base import shown_learners
@@ -44,18 +45,20 @@ QUIET_SECONDS = 3.0
 class MainRole:
     """Whether one node is the main node of its run, while it trains and after it has left."""
 
-    def __init__(self, node: RunningNode, store: Mailbox, thread: LoopThread) -> None:
+    def __init__(
+        self, syncer: Syncer, shared_state: SharedState, store: Mailbox, thread: LoopThread
+    ) -> None:
         """Call it on the training thread, right after joining."""
-        self._syncer = node.syncer
-        self._shared_state = node.shared_state
+        self._syncer = syncer
+        self._shared_state = shared_state
         self._store = store
         self._thread = thread
-        self._poller = node.syncer.poller
+        self._poller = syncer.poller
         self._ending = ending_of(self._poller)
-        self._clock = node.syncer.context.clock
-        self._run_id = node.syncer.exchange.run_id
-        self._own = Term(node.syncer.settings.learner, node.syncer.token)
-        self._terms = Terms(node.syncer.exchange, self._run_id)
+        self._clock = syncer.context.clock
+        self._run_id = syncer.exchange.run_id
+        self._own = Term(syncer.settings.learner, syncer.token)
+        self._terms = Terms(syncer.exchange, self._run_id)
         self._term = Term()
         """The newest term that the background thread has read."""
         self._is_following = False
@@ -76,7 +79,7 @@ class MainRole:
             self._thread.notify(lambda: self._syncer.connection.tasks.start_endless(self._follow()))
             if not is_background_thread():
                 self._has_looked.wait(ANSWER_SECONDS)
-        may_write = not self._poller.roster.is_out and self._shared_state.failure is None
+        may_write = not self._ending.is_out and self._shared_state.failure is None
         return may_write and self._term == self._own
 
     async def _follow(self) -> None:
@@ -109,7 +112,7 @@ class MainRole:
 
     def _may_begin(self) -> bool:
         """Once the end is due, a node without the final model could write after one that has it."""
-        return not (self._poller.roster.is_out or self._ending.is_due)
+        return not (self._ending.is_out or self._ending.is_due)
 
     def _is_held(self, term: Term) -> bool:
         """Whether the term's process is still in the run."""
@@ -125,7 +128,7 @@ class MainRole:
         poller = self._poller
         is_newest = holds_commit and self._shared_state.rounds_seen + 1 >= poller.next_round
         is_replaced = isinstance(self._shared_state.failure, LearnerReplaced)
-        if poller.roster.is_out or is_replaced or (self._ending.is_due and not is_newest):
+        if self._ending.is_out or is_replaced or (self._ending.is_due and not is_newest):
             return False
         if self._last_answer is None:
             self._last_answer = self._ask_store()

@@ -80,7 +80,9 @@ class EvaluationWriter:
         learner = self._context.learner
         poller = self._context.poller
         parts = (record.part_of(learner) for record in poller.commit_log.history.values())
-        return learner in poller.roster.out or any(not part.merged_share for part in parts if part)
+        return learner in poller.ending.excluded or any(
+            not part.merged_share for part in parts if part
+        )
 
     def _note_best(self, offers: Iterable[Best]) -> None:
         latest = self._context.poller.commit_log.latest

@@ -17,7 +17,7 @@ from gradientmail.features.metrics.best import best_after, better, recent_offers
 from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.features.metrics.fields import Best
 from gradientmail.integrations.common.trainer_session import TrainerSession
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun, read_run
 from gradientmail.session import lookup
 from gradientmail.session.align import align_to
@@ -40,7 +40,7 @@ class Candidate:
 def find_best(trainer_session: TrainerSession, metric: str, mode: str) -> Candidate | None:
     """Return the run's best state by this metric, or warn if it has none. On the first rank."""
 
-    async def read(exchange: Exchange) -> Candidate | None:
+    async def read(exchange: ExtendedExchange) -> Candidate | None:
         run, log, commits = await _open(exchange)
         if run.rules.keep_every == 0:
             return None
@@ -69,7 +69,7 @@ def settle(trainer_session: TrainerSession, best: Best, last: int) -> Best:
     A node that has found the job ended makes no choice of its own.
     """
 
-    async def choose(exchange: Exchange) -> Best:
+    async def choose(exchange: ExtendedExchange) -> Best:
         run, log, commits = await _open(exchange)
         if trainer_session.found_ended:
             return await log.settled(last) or best
@@ -96,7 +96,7 @@ def warn(trainer_session: TrainerSession, detail: str) -> None:
     trainer_session.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
 
 
-async def _lag(exchange: Exchange, run: ExtendedRun, best: Best) -> float:
+async def _lag(exchange: ExtendedExchange, run: ExtendedRun, best: Best) -> float:
     """The share of the job between the best state and the last one before the evaluation."""
 
     async def samples(number: int) -> int:
@@ -108,7 +108,7 @@ async def _lag(exchange: Exchange, run: ExtendedRun, best: Best) -> float:
     return distance / (run.algorithm.total_samples or 1)
 
 
-async def _open(exchange: Exchange) -> tuple[ExtendedRun, EvaluationLog, CommitLog]:
+async def _open(exchange: ExtendedExchange) -> tuple[ExtendedRun, EvaluationLog, CommitLog]:
     manifest = await exchange.manifest()
     if manifest is None:
         raise GradientMailError("the run has been deleted")

@@ -22,7 +22,7 @@ from gradientmail.features.admission.jobs import Job, JobLog
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.browsing import Subfolder, url_below
 from gradientmail.mailbox.urls import path_of
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.session.lateness import is_unfinished, sees_unfinished
 from gradientmail.session.lookup import read_run
 from gradientmail.utils.cells import after_each_cell, is_in_cell
@@ -74,7 +74,9 @@ class _History:
         self.taken -= numbers
         self.given_back |= numbers
 
-    async def free_trials(self, top: Exchange) -> AsyncGenerator[tuple[int, _Stored | None]]:
+    async def free_trials(
+        self, top: ExtendedExchange
+    ) -> AsyncGenerator[tuple[int, _Stored | None]]:
         """Yield the trials that are not taken, by number. The last is the first that has no run."""
         newest = max(self.stored.keys() | self.taken, default=None)
         if newest is not None and await self._forget_if_deleted(top, newest):
@@ -89,7 +91,7 @@ class _History:
             if number not in self.stored:
                 return
 
-    async def _forget_if_deleted(self, top: Exchange, number: int) -> bool:
+    async def _forget_if_deleted(self, top: ExtendedExchange, number: int) -> bool:
         manifest = await _trial_in(top, number).manifest()
         known = self.stored.get(number)
         if manifest is not None and (known is None or known.run_id == manifest.run_id):
@@ -99,7 +101,7 @@ class _History:
             numbers.discard(number)
         return True
 
-    async def has_other_hparams(self, top: Exchange, number: int, job: Job) -> bool:
+    async def has_other_hparams(self, top: ExtendedExchange, number: int, job: Job) -> bool:
         """Whether hyperparameters that refuse no node still show that this is another trial.
 
         Any does so at a finished trial, and otherwise one in which the trials differ. One in which
@@ -117,7 +119,7 @@ class _History:
             return bool(names)
         return not await is_unfinished(_trial_in(top, number))
 
-    async def is_unfinished(self, top: Exchange) -> bool:
+    async def is_unfinished(self, top: ExtendedExchange) -> bool:
         """Whether the sweep has no trial yet, or its last one is unfinished."""
         self.last = max(self.last, *self.taken, 0)
         while await _trial_in(top, self.last + 1).manifest() is not None:
@@ -159,7 +161,7 @@ class Sweep:
         job = replace(job, config=intent.config)
         history = self._history
 
-        async def choose(top: Exchange) -> int:
+        async def choose(top: ExtendedExchange) -> int:
             distances: dict[int, int] = {}
             async for number, trial in history.free_trials(top):
                 if trial is None:
@@ -184,13 +186,13 @@ class Sweep:
     def may_continue(self, run_id: str) -> bool:
         """Whether the next training could be that of this run. On the first rank."""
 
-        async def find(top: Exchange) -> bool:
+        async def find(top: ExtendedExchange) -> bool:
             free = [trial async for _, trial in self._history.free_trials(top)]
             return any(trial and trial.run_id == run_id for trial in free)
 
         return self._read(find)
 
-    def _read[T](self, read: Callable[[Exchange], Coroutine[Any, Any, T]]) -> T:
+    def _read[T](self, read: Callable[[ExtendedExchange], Coroutine[Any, Any, T]]) -> T:
         if os.getpid() != self._process:
             raise GradientMailError(
                 "sweep=True cannot follow trainings in processes that the trainer spawns. Use the "
@@ -223,7 +225,7 @@ class Sweep:
         return address
 
 
-async def is_sweep_unfinished(top: Exchange) -> bool:
+async def is_sweep_unfinished(top: ExtendedExchange) -> bool:
     """Whether the sweep below this address has no trial yet, or its last one is unfinished."""
     return await _History().is_unfinished(top)
 
@@ -241,7 +243,7 @@ def _distance(own: Job, trial: Job, changes: Collection[str]) -> int | None:
     return len(found) + (own.batching not in ((), trial.batching))
 
 
-async def _read_trial(top: Exchange, number: int) -> _Stored | None:
+async def _read_trial(top: ExtendedExchange, number: int) -> _Stored | None:
     exchange = _trial_in(top, number)
     manifest = await exchange.manifest()
     if manifest is None:
@@ -254,5 +256,5 @@ def _name(number: int) -> str:
     return f"trial-{number}"
 
 
-def _trial_in(top: Exchange, number: int) -> Exchange:
-    return Exchange(Subfolder(top.mailbox, f"{_name(number)}/"))
+def _trial_in(top: ExtendedExchange, number: int) -> ExtendedExchange:
+    return ExtendedExchange(Subfolder(top.mailbox, f"{_name(number)}/"))

@@ -9,7 +9,7 @@ from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 
@@ -85,7 +85,7 @@ def test_looking_for_damage_lists_no_old_delete_markers():
         await train_to(archive, node, 50)
         await node.kill()
         before = archive.walked
-        assert not await Exchange(archive).damage_of(archive.rounds())
+        assert not await ExtendedExchange(archive).damage_of(archive.rounds())
         assert archive.walked == before
 
     run_virtual(main, limit_seconds=5000)

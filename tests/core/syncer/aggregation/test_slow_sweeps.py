@@ -7,11 +7,11 @@ from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.core.exchange import layout
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 
 
 def test_a_new_closer_commits_while_it_lists_old_rounds(monkeypatch):
-    keys = Exchange.keys
+    keys = ExtendedExchange.keys
     listings = []
     answered = asyncio.Event()
 
@@ -29,7 +29,7 @@ def test_a_new_closer_commits_while_it_lists_old_rounds(monkeypatch):
         await old.train(20)
         await old.close()
         world.archive.plant(leftover := layout.claim_key(1, 9), b"{}")
-        monkeypatch.setattr(Exchange, "keys", slow)
+        monkeypatch.setattr(ExtendedExchange, "keys", slow)
         before = world.archive.rounds()
         await new.join()
         await new.train(60)

@@ -28,10 +28,6 @@ class Roster:
         self._lease_timeout = lease_timeout
         self._emit = emit
         self.book = LeaseBook(lease_timeout)
-        self.out = frozenset[str]()
-        """The nodes removed by ``gradientmail stop --node``. The others count them as gone."""
-        self.is_out = False
-        """Whether ``gradientmail stop --node`` has removed this node."""
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
         self.live = frozenset[str]() if node_ids.is_merger(learner) else self._holders
@@ -67,13 +63,13 @@ class Roster:
         if self._left_over:
             self._emit(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
-    def update(self) -> bool:
-        """Update from the lease ``book`` and ``out``. Return whether a node has joined or left."""
-        expiries = {
-            node: expiry for node, expiry in self.book.live().items() if node not in self.out
-        }
-        was_out = self.is_out
-        self.is_out = self._learner in self.out
+    def update(self, excluded: Collection[str]) -> bool:
+        """Update from the lease ``book``. Return whether a node has joined or left.
+
+        Other nodes that are ``excluded`` count as having left.
+        """
+        leases = self.book.live().items()
+        expiries = {node: expiry for node, expiry in leases if node not in excluded}
         expiries.pop(self._learner, None)
         self.next_expiry = min(expiries.values(), default=math.inf)
         old = self._left_over.items()
@@ -82,12 +78,12 @@ class Roster:
         live = frozenset(node for node in holders if not node_ids.is_merger(node))
         has_changed = holders != self._holders
         present = live.difference(self._left_over)
-        self._report_changes(present)
+        self._report_changes(present, excluded)
         self._holders = holders
         self.live = live
         self.present = present
         self.others = tuple(sorted(live - {self._learner}))
-        return has_changed or self.is_out != was_out
+        return has_changed
 
     def lives(self, node: str | None) -> bool:
         """Whether a learner or a merger holds a lease that has not timed out."""
@@ -116,9 +112,11 @@ class Roster:
         silent = self.book.silent(kept_seconds(self._lease_timeout))
         return [key for key in silent if not key.startswith(own)]
 
-    def _report_changes(self, present: frozenset[str]) -> None:
+    def _report_changes(self, present: frozenset[str], excluded: Collection[str]) -> None:
         gone = self.present - present
-        lost = {node for node in gone - self.out if self.book.newest_beat(node) is not None}
+        lost = {
+            node for node in gone.difference(excluded) if self.book.newest_beat(node) is not None
+        }
         for kind, learners in (
             (LearnerAppeared, sorted(present - self.present)),
             (LearnerLost, sorted(lost)),

@@ -21,7 +21,7 @@ from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.polling.agenda import Agenda
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.polling.ending import Lifespan
+from gradientmail.core.syncer.polling.ending import Lifespan, Phase
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.polling.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
@@ -39,12 +39,10 @@ type Seeker = Literal["learner", "aggregator", "next round"]
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
-    """The callbacks through which a ``RunPoller`` reports events, observations and leases."""
+    """The callbacks through which a ``RunPoller`` reports, and learns how fast it may poll."""
 
     emit: Callable[[Event], None]
-    observe: Observe
-    on_leases: Callable[[Sequence[str]], None]
-    """Gets the keys of all leases whenever they are listed."""
+    observe: Observe = lambda _: None
     least_poll: Callable[["RunPoller"], float] = lambda _: 0.0
     """Is asked before each poll for the shortest time between polls that the store allows."""
 
@@ -63,13 +61,12 @@ class RunPoller:
         settings: Settings,
         identity: RunIdentity,
         listeners: Listeners,
-        make_ending: Callable[[Exchange, Run, CommitLog, Signal], Lifespan] = Lifespan,
     ) -> None:
         self._exchange = exchange
         self._clock = clock
         self._settings = settings
         self._identity = identity
-        self._listeners = listeners
+        self.listeners = listeners
         self.changed = Signal()
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
         self.commit_log = CommitLog(exchange, len(run.fragments), self._on_record)
@@ -77,7 +74,12 @@ class RunPoller:
         self.snapshots = FoundSnapshots(
             exchange, self.commit_log, self.roster, settings.learner, self.changed
         )
-        self.ending = make_ending(exchange, run, self.commit_log, self.changed)
+        self.ending = Lifespan(exchange)
+        """Replace it, if at all, before the leases are first listed."""
+        self.on_leases: list[Callable[[Sequence[str]], None]] = []
+        """Each is called with the keys under ``leases/`` whenever they are listed."""
+        self.on_record: list[Callable[[RoundRecord], None]] = []
+        """Each is called with every new round record, in order."""
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
         """The latencies of recent record requests. The zeros offset a slow start in the median."""
@@ -109,8 +111,8 @@ class RunPoller:
 
     @property
     def stands_by(self) -> bool:
-        """Whether this node neither publishes nor closes: it was removed, or the run is over."""
-        return self.roster.is_out or self.ending.is_over
+        """Whether the run has ended for this node, so that it must neither publish nor merge."""
+        return self._settings.learner in self.ending.excluded or self.ending.phase is Phase.OVER
 
     @property
     def is_aggregator(self) -> bool:
@@ -147,7 +149,9 @@ class RunPoller:
     @property
     def keeps_up(self) -> bool:
         """Whether the last round has merged this node's delta, so that the next will await it."""
-        return self.commit_log.merges(self._settings.learner) and not self.ending.is_due
+        return (
+            self.commit_log.merges(self._settings.learner) and self.ending.phase is Phase.TRAINING
+        )
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
         """Wait one poll, or up to ``seconds`` while the round is open. Any flag ends the wait."""
@@ -239,23 +243,22 @@ class RunPoller:
         is_first = math.isinf(self._leases_listed_at)
         self._leases_listed_at = self._clock.now()
         self._leases_listed_in = self.next_round
-        self.roster.out = self.ending.read_leases(keys)
+        for listener in self.on_leases:
+            listener(keys)
         self.roster.book.observe(keys, self._leases_listed_at)
         if is_first:
             self.roster.find_left_over(keys, self.commit_log.history.values())
         self._update_roster()
-        self._listeners.on_leases(keys)
 
     def _update_roster(self) -> None:
-        if self.roster.update():
+        if self.roster.update(self.ending.excluded):
             self.changed.set()
-        self._listeners.observe(LeasesRead(self.roster.present))
+        self.listeners.observe(LeasesRead(self.roster.present))
 
     # Polling
 
     async def run(self, failures: Failures) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
-        self.ending.begin()
         while True:
             poke = self._poke.next
             try:
@@ -340,7 +343,7 @@ class RunPoller:
 
     def _update_pace(self) -> None:
         for_latency = polls.REQUESTS_A_POLL * median_low(self._latencies)
-        least = max(self._settings.shortest_poll, self._listeners.least_poll(self))
+        least = max(self._settings.shortest_poll, self.listeners.least_poll(self))
         self.shortest_poll = max(least, for_latency)
 
     async def _poll_others(self) -> None:
@@ -391,12 +394,13 @@ class RunPoller:
         self.snapshots.forget_closed()
         self.agenda.committed(record.round, self._clock.now())
         self._snapshots_asked_at.clear()
-        self._listeners.emit(seen(record))
+        self.listeners.emit(seen(record))
         self.roster.observe_round(record)
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())
-            self._listeners.observe(RoundRead(record, self.roster.present, self.roster.out))
-        self.ending.note_record(record)
+            self.listeners.observe(RoundRead(record, self.roster.present, self.ending.excluded))
+        for listener in self.on_record:
+            listener(record)
         self._poke.set()
         self.changed.set()
 
