@@ -11,6 +11,7 @@ from gradientmail.arithmetic.agreement import Agreement, agreement_of
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.library import quiet
 from gradientmail.arithmetic.numpy.host import HOST_DEVICE
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.events import FeatureOff
 from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import in_words, logger
@@ -62,6 +63,11 @@ class Accelerator(Device):
                 if self._checked() >= needed:
                     return _thread(os.getpid()).submit(self._in_scope, work).result()
         return HOST_DEVICE.run(work, size)
+
+    @override
+    def squares_of_f4(self, tensor: Stored) -> float:
+        """The host sums them from the codes, in less time than the calls to decode them take."""
+        return HOST_DEVICE.squares_of_f4(tensor)
 
     @quiet
     def _in_scope[T](self, work: Callable[[Device], T]) -> T:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from gradientmail.arithmetic import formats
 from gradientmail.arithmetic.chunks import Chunk
 from gradientmail.arithmetic.library import Array, ArrayLibrary
+from gradientmail.arithmetic.stored import Stored
 from gradientmail.utils.buffers import Take
 from gradientmail.utils.pool import PIECE
 
@@ -13,7 +14,8 @@ from gradientmail.utils.pool import PIECE
 class Device(ABC):
     """Moves arrays between host memory and the place where ``xp`` computes.
 
-    Any thread may call ``run``. The other methods are only for the work that ``run`` calls.
+    Any thread may call ``run`` and ``squares_of_f4``. The other methods are only for the work that
+    ``run`` calls.
     """
 
     xp: ArrayLibrary
@@ -29,6 +31,10 @@ class Device(ABC):
         ``device`` is this one or the host. If this one runs out of memory, the host repeats it.
         With ``is_exact``, other nodes rely on every bit of the result, subnormal numbers included.
         """
+
+    @abstractmethod
+    def squares_of_f4(self, tensor: Stored) -> float:
+        """Return the exact ``Σ x²`` of a finite F4 tensor."""
 
     @abstractmethod
     def put(self, buffer: memoryview, dtype: str) -> Array:

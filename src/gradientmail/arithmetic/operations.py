@@ -92,18 +92,14 @@ def dot(device: Device, x: Stored, y: Stored) -> float:
 
 
 def sum_of_squares(device: Device, x: Stored) -> float:
-    """Return ``Σ x²`` in float64. It is finite if and only if all elements are.
-
-    The host measures F4 from its codes, which is less work than to have a device decode them.
-    """
-    from gradientmail.arithmetic.numpy.host import HOST_DEVICE
+    """Return ``Σ x²`` in float64. It is finite if and only if all elements are."""
 
     def squares(chunk: Chunk) -> float:
         values = chunk.read(x)
         return chunk.dot(values, values)
 
     if x.dtype == "F4" and has_finite_scales(x):
-        return HOST_DEVICE.squares_of_f4(x)
+        return device.squares_of_f4(x)
     return sum(each_chunk(device, squares, x.size), 0.0)
 
 

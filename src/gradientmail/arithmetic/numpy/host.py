@@ -113,9 +113,8 @@ class Host(Device):
     def encode_f8(self, values: Values, scale: float) -> Values:
         return codecs.encode_f8(values, scale)
 
+    @override
     def squares_of_f4(self, tensor: Stored) -> float:
-        """Return the exact ``Σ x²`` of an F4 tensor without decoding it. It must be finite."""
-
         def count(start: int) -> Values:
             part = tensor.part(start, min(start + COUNTED, tensor.size))
             data, scales = (np.frombuffer(buffer or b"", np.uint8) for buffer in part[2:])
