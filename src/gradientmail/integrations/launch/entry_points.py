@@ -12,15 +12,15 @@ def lightning_callbacks() -> list[object]:
     """Return the callbacks to add to a trainer of the package ``lightning``."""
     if VARIABLE not in os.environ:
         return []
-    from gradientmail.integrations.launch.lightning import GradientMailLaunch
+    from gradientmail.integrations.launch.lightning import LightningLaunch
 
-    return [GradientMailLaunch()]
+    return [LightningLaunch()]
 
 
 def pytorch_lightning_callbacks() -> list[object]:
     """Return the callbacks to add to a trainer of the package ``pytorch_lightning``."""
     if VARIABLE not in os.environ:
         return []
-    from gradientmail.integrations.launch.pytorch_lightning import GradientMailLaunch
+    from gradientmail.integrations.launch.pytorch_lightning import PytorchLightningLaunch
 
-    return [GradientMailLaunch()]
+    return [PytorchLightningLaunch()]

@@ -6,7 +6,7 @@ from gradientmail.integrations.launch.lightning_hooks import LaunchHooks
 from gradientmail.integrations.pytorch_lightning import GradientMailCallback
 
 
-class GradientMailLaunch(LaunchHooks, Callback):
+class PytorchLightningLaunch(LaunchHooks, Callback):
     """Adds ``GradientMailCallback`` to a trainer that has none."""
 
     def __init__(self) -> None:
