@@ -35,6 +35,7 @@ from gradientmail.core.syncer.aggregation.cleaner import Cleaner
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import Election
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.polling import roster
 from gradientmail.core.syncer.polling.roster import Roster
@@ -421,12 +422,13 @@ def blocks_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = RecipeRule.weigh
+    for rule in (UpdateRule, RecipeRule):
 
-    async def weigh(self: RecipeRule, parts: Any) -> list[Any]:
-        return [replace(part, weight=float(part.tokens)) for part in await original(self, parts)]
+        async def weigh(self: UpdateRule, parts: Any, original: Any = rule.weigh) -> list[Any]:
+            weighed = await original(self, parts)
+            return [replace(part, weight=float(part.tokens)) for part in weighed]
 
-    monkeypatch.setattr(RecipeRule, "weigh", weigh)
+        monkeypatch.setattr(rule, "weigh", weigh)
 
 
 def _commits(change: Callable[[ExtendedRound], ExtendedRound]) -> Patch:

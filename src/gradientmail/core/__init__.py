@@ -9,6 +9,6 @@ event loop. They share only a ``SharedState``.
 * ``syncer/`` polls, uploads, downloads, and closes rounds. Start reading at ``syncer/round.py``.
 * ``joiner.py`` starts both halves, and ``running_node.py`` ends them.
 
-The core imports no feature. Features plug in through ``learner/hooks.py``, ``syncer/plugins.py``,
-and a run's ``Timing`` and ``Storage``. Every default there is the published behavior.
+The core imports no feature. Features plug in mainly through ``learner/hooks.py`` and
+``syncer/plugins.py``. Every default there is the published behavior.
 """

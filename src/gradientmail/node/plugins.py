@@ -21,7 +21,7 @@ from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.model_state.transfers import StateTransfers
 from gradientmail.features.model_state.versions import StateChoice
 from gradientmail.features.recipes.rule import RecipeRule
-from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport
+from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport, succession
 from gradientmail.features.timing.prefetch import PrefetchingCommits
 from gradientmail.node.run import ExtendedRun
 from gradientmail.node.settings import ExtendedSettings
@@ -37,9 +37,14 @@ def aggregator_plugins(
     if isinstance(run.storage, ThinStorage):
         commits = partial(ThinCommits, storage=run.storage, shared_state=shared_state)
     states = StateChoice(context)
+    round_fields = [ledger_fields, states.round_fields, tally_fields]
+    if run.rules.keep_every != 0:
+        round_fields.append(best_fields)
+    if run.format:
+        round_fields.append(format_fields)
     return Plugins(
         participant_fields=(ledger_participant_fields, metrics_fields),
-        round_fields=(ledger_fields, states.round_fields, best_fields, tally_fields, format_fields),
+        round_fields=round_fields,
         cleanups=(states.clean,),
         update_rule=_plain_rule if run.is_plain else RecipeRule,
         pacing=partial(
@@ -48,6 +53,7 @@ def aggregator_plugins(
             is_billed=bool(settings.is_billed),
             least_round=lambda: shared_state.requests.least_round,
         ),
+        succession=partial(succession, traffic=run.traffic),
         commits=commits,
         retention=partial(KeptVersions, pinned=best_round),
     )
@@ -98,5 +104,10 @@ def training_plugins(
         )
     if carries(run.algorithm, settings.carry):
         carry = Carry(context, shared_state.job, shared_state.outage, settings.carry)
-        plugins = replace(plugins, loader=carry)
+        plugins = replace(
+            plugins,
+            loader=carry,
+            before_upload=(*plugins.before_upload, carry.hold),
+            releases=(*plugins.releases, carry.release),
+        )
     return plugins

@@ -19,15 +19,13 @@ class ExtendedSharedState(SharedState):
         self, wake: Callable[[], None], emit_here: Callable[[Event], object] | None = None
     ) -> None:
         super().__init__(wake, emit_here)
-        self.job = JobState(self)
+        self.job = JobState(self, self._is_holding_back)
         self.model_state = StateQueue()
         self.outage = OutageState()
         self.costs = LoopCosts()
         self.requests = RequestState()
 
-    @property
-    @override
-    def is_holding_back(self) -> bool:
+    def _is_holding_back(self) -> bool:
         return self.requests.waiting > 0 and not self.outage.is_on
 
     @override

@@ -30,6 +30,7 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.round_record import participants_of
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.memory import Memory
+from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.features.recipes import base as recipes
 from gradientmail.features.scratch.folder import Scratch
@@ -148,7 +149,8 @@ class Round:
         """The value that all elements of the merge have."""
         out = np.zeros(SHAPE, np.float32)
         parts = (
-            (x, self.collector.payloads[x.learner]) for x in participants_of(self.collector, ())
+            (x, self.collector.payloads[x.learner])
+            for x in participants_of(self.collector, Plugins())
         )
         first = recipes.Round(0, (), recipes.Choice())
         merge = self.run.merge(BACKEND.device, self.fragment, parts, HOST.take, first, theta={})

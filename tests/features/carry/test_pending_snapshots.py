@@ -8,6 +8,7 @@ from tests.core.learner.bench import Bench
 import gradientmail as gm
 from gradientmail.features.carry.loader import Carry
 from gradientmail.node.records import ExtendedParticipant
+from gradientmail.utils.clock import at_once
 
 
 @pytest.mark.parametrize("resumed_at", [0, 40])
@@ -17,9 +18,11 @@ def test_the_new_process_keeps_its_steps_unless_a_checkpoint_may_repeat_them(res
     state.counts.resumed_at = resumed_at
     (anchor,) = state.anchors
     state.job.process = 2
-    context = SimpleNamespace(run=bench.run, memory=None, learner="me")
+    poller = SimpleNamespace(next_round=0)
+    context = SimpleNamespace(run=bench.run, poller=poller, memory=None, learner="me")
     pending = Carry(context, state.job, state.outage, 0.5)
-    pending.hold(SimpleNamespace(fragment=0, round=0, local_step=4, anchor=anchor))
+    snapshot = SimpleNamespace(fragment=0, round=0, local_step=4, anchor=anchor, final=False)
+    at_once(pending.hold(snapshot))
     left_behind = ExtendedParticipant("me", 60, 3, 3, 3.0, counter=(1, 60))
     commit = SimpleNamespace(fragment=0, round=0, part_of=lambda _: left_behind)
     origin = pending.stage([commit], lambda arrays: arrays)

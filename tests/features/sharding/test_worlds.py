@@ -98,7 +98,7 @@ class Loop:
                 return
             news = [grant_queue.bell.get() for _ in range(grant_queue.bell.qsize())]
             await asyncio.sleep(0.05)
-            silent = 0.0 if news or self.node.shared_state.is_holding_back else silent + 0.05
+            silent = 0.0 if news or self.node.shared_state.job.is_holding_back() else silent + 0.05
 
     async def kill(self):
         self.task.cancel()

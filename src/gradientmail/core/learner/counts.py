@@ -13,9 +13,10 @@ class FragmentCounts:
     """
 
     base_steps: int = 0
+    """The node's total of steps, minus those that no commit of the fragment has merged."""
     base_tokens: int = 0
     overwritten_at: int = 0
-    """The step at which a commit was last written. Kept steps make ``base_steps`` lower."""
+    """The step at which a commit was last loaded into the fragment."""
 
 
 class Counts:
@@ -28,6 +29,7 @@ class Counts:
         """A running count of samples. Only differences between its values are meaningful."""
         self.fragments = [FragmentCounts() for _ in range(fragments)]
         self.resumed_at = 0
+        """The step of the checkpoint that this process began from; 0 without one."""
 
     def unmerged(self, fragment: int) -> tuple[int, int]:
         """The steps and samples in the fragment's delta."""
@@ -40,7 +42,7 @@ class Counts:
         return math.ceil(sum(steps) / len(steps)), sum(tokens) // len(tokens)
 
     def is_behind(self, fragment: int) -> bool:
-        """Whether the run lacks some of this node's steps in the fragment."""
+        """Whether the fragment has steps of this node that no commit has merged."""
         steps, _ = self.unmerged(fragment)
         return steps > 0
 

@@ -38,9 +38,9 @@ class Flush:
         self._snapshots.is_flushing = False
 
     def publish(self) -> tuple[int, ...]:
-        """Publish what can go out now, and return the rounds in flight. Repeat while there are any.
+        """Take the snapshots that are owed. Return the rounds in flight; repeat until none is.
 
-        That is a final snapshot of each fragment in a flush, and any snapshot that was lost.
+        A flush owes a final snapshot of each fragment. One that has failed is always taken again.
         """
         snapshots = self._snapshots
         self._finals = {final for final in self._finals if final <= snapshots.last_round}

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters, Stage
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.learner.shared_state import Arrival, Outgoing
+from gradientmail.core.learner.shared_state import Arrival
 
 # ruff: noqa: ARG002 - the default ignores what features need
 
@@ -14,39 +14,34 @@ class Kept(NamedTuple):
     """What a fragment has kept of its own steps when it has loaded a commit."""
 
     share: float
-    """Its share of the steps that the commit does not hold."""
+    """The fraction that it has kept of the steps that the commit does not hold."""
     taken: tuple[int, int] | None = None
-    """The steps and samples that commits hold, if the loader knows better than the last record."""
+    """The node's steps and samples that commits have merged; None for those in the record."""
     is_lost: bool = False
-    """Whether it has kept none, although it was meant to."""
+    """Whether the fragment should have kept some steps, but could not."""
 
 
 class Loader:
     """Replaces a fragment by its commit, or by a mixture of both if the run has ``mixing``.
 
-    A feature that keeps more needs a snapshot's parameters until its commit arrives. The methods
-    other than ``write`` let it hold them, on the background thread.
+    A subclass may keep the steps that the node has made since its snapshot. Only ``write`` runs on
+    the training thread.
     """
 
     keeps_snapshots = False
     """Whether a snapshot's copy of the parameters must outlast the computation of its delta."""
 
-    def hold(self, outgoing: Outgoing) -> None:
-        """Note a snapshot that a commit may merge."""
-
     def release_used(self) -> None:
-        """Release the snapshots whose commits the model has."""
-
-    def release(self) -> None:
-        """Release all snapshots."""
+        """Release the snapshots whose commits the model has loaded, so that memory is reused."""
 
     async def prepare(self, record: RoundRecord) -> None:
-        """Prepare for ``stage``."""
+        """Bring into memory what ``stage`` will read for this commit."""
 
     def stage(self, commits: Sequence[RoundRecord | None], stage: Stage) -> object:
-        """Return the ``origin`` of an arrival. Runs on a worker thread.
+        """Return what ``write`` will find in ``Arrival.origin``. Runs on a worker thread.
 
-        ``commits`` are the fragment's since its anchor, with None for each that is forgotten.
+        ``commits`` are the fragment's since the one that the model holds, with None for each whose
+        record is no longer known. ``stage`` copies arrays to the model's devices.
         """
         return None
 

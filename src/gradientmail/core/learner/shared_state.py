@@ -102,8 +102,9 @@ class Arrival:
     """The commit's parameters. None if they cannot be read: the round counts as seen, and the
     fragment stays unchanged."""
     staged: Mapping[str, Array]
+    """Those parameters as the model takes them, usually on its devices."""
     origin: object = None
-    """What the ``Loader`` has staged beside it."""
+    """The result of ``Loader.stage``, for ``Loader.write``."""
     merged: int = 0
     """The learner's merged steps in earlier commits of the fragment, which this one supersedes."""
 
@@ -154,7 +155,7 @@ class SharedState:
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange."""
     exchange_seconds: float = 0.0
-    """That time in seconds."""
+    """The seconds that ``step`` has spent on the exchange so far."""
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
     is_copying: bool = False
@@ -211,11 +212,6 @@ class SharedState:
 
     # The learner's side
 
-    @property
-    def is_holding_back(self) -> bool:
-        """Whether the node itself delays its requests now, so that a wait is not the store's."""
-        return False
-
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for news, and return whether there is any. May return early."""
         if not self.news:
@@ -235,7 +231,7 @@ class SharedState:
                 self.wake()
 
     def post(self, outgoing: Outgoing) -> None:
-        """Send a snapshot."""
+        """Queue a snapshot for upload, and wake the background thread."""
         self.outbox.append(outgoing)
         self.wake()
 

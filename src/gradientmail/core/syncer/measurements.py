@@ -87,8 +87,8 @@ class Measurements:
         known = self._recorded
         latest = self._commit_log.latest
         step = step or known.step or 0.0
-        gap = run.timing.gap_after(latest, step)
-        ahead = run.in_flight * gap
+        outlook = run.timing.outlook(latest, step=step, poll=self._poller.poll)
+        ahead = run.in_flight * outlook.gap
         overlap = run.algorithm.overlap_steps
         learners = len(self._roster.present)
         if learners not in self._transfers:
@@ -96,13 +96,14 @@ class Measurements:
         return RoundDurations(
             poll=self._poller.poll,
             slow_poll=self._slow_poll,
-            gap=gap,
+            gap=outlook.gap,
             ahead=ahead if overlap is None else min(ahead, overlap),
             step=step,
             quorum=known.quorum or 0.0,
             sync=usual(self._syncs) or known.sync or 0.0,
             transfer=self._transfers[learners],
-            stretch=run.timing.stretch_after(latest, gap=gap, step=step, poll=self._poller.poll),
+            stretch=outlook.stretch,
+            awaited=outlook.awaited,
         )
 
     def slowest(self, step: float | None = None) -> RoundDurations:

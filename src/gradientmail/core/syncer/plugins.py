@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from gradientmail.core.exchange.records import Fields, SnapshotRecord
+from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
 from gradientmail.core.learner.loader import Loader
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.run import Run
@@ -21,6 +21,7 @@ from gradientmail.core.syncer.tasks import Tasks
 type SnapshotFields = Callable[[float | None], Fields]
 type ParticipantFields = Callable[[Collector, SnapshotRecord], Fields]
 type RoundFields = Callable[[Collector], Fields]
+type Successor = Callable[[RoundRecord, Collector], str | None]
 type Cleanup = Callable[[Retention, Collection[SnapshotRecord] | None], Awaitable[None]]
 
 
@@ -62,6 +63,8 @@ class Plugins:
     # The parts that a feature may replace
     update_rule: Callable[[Collector], UpdateRule] = UpdateRule
     pacing: Callable[[Context, RoundClaim], Pacing] = Pacing
+    succession: Callable[[Context, RoundClaim], Successor] = lambda *_: lambda *_: None
+    """Its result names, after each commit, another node that should be the aggregator, or None."""
     commits: Callable[[Context, OwnDeltas], Commits] = Commits
     retention: Callable[[Run, int, ReadRecord], Retention] = Retention
     loader: Loader = field(default_factory=Loader)

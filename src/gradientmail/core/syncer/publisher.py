@@ -154,8 +154,6 @@ class Publisher:
         if context.poller.next_round > outgoing.round:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
-        if not (delta.not_finite or outgoing.final):  # no step follows a final snapshot
-            self._loader.hold(outgoing)
         record, payload = await self._upload(outgoing, sealed, delta)
         if context.poller.next_round > outgoing.round:  # no aggregator will read it any more
             await self._give_notice(record)

@@ -62,6 +62,7 @@ class Relay:
             await wait_or_sleep(context.clock, pause, woken, changed)
 
     def _seeking_pause(self, step_seconds: float, due_in: float) -> float:
+        """Return the seconds until polls should look for others' snapshots of the next round."""
         poller = self._context.poller
         usual_at = poller.agenda.usual_snapshot_at if poller.keeps_up else -math.inf
         usual_in = usual_at - self._context.clock.now()
@@ -72,17 +73,19 @@ class Relay:
 
         A commit that waits in the shared state counts as seen, because one step may both apply it
         and publish the next round. By then, the learner must know how many others have published.
-        That is unnecessary if rounds are published in bursts anyway, or if that step comes before
+        That is unnecessary if rounds share their steps anyway, or if that step comes before
         the next poll.
         """
         upcoming = self._shared_state.next_publish
         after_arrivals = self._snapshot_buffers.next_round()
         if not self._shared_state.arrivals or after_arrivals == upcoming.round:
             return upcoming
-        has_bursts = self._context.run.timing.has_bursts(self._context.poller.commit_log.latest)
-        is_quick = upcoming.step_seconds <= self._context.poller.poll
-        due_seconds = upcoming.step_seconds if has_bursts or is_quick else math.inf
-        return NextPublish(after_arrivals, due_seconds, upcoming.step_seconds)
+        poller = self._context.poller
+        step = upcoming.step_seconds
+        timing = self._context.run.timing
+        outlook = timing.outlook(poller.commit_log.latest, step=step, poll=poller.poll)
+        due_seconds = step if outlook.may_share_step or step <= poller.poll else math.inf
+        return NextPublish(after_arrivals, due_seconds, step)
 
     def _update_shared_state(self, round_number: int | None) -> None:
         context = self._context

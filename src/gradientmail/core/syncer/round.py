@@ -22,7 +22,7 @@ It *closes* the round, in the four stages of ``close_round``:
 
 Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
 its model at the next step (``learner/aligner.py``). Meanwhile the aggregator claims round
-r + 1, and deletes what the run no longer needs (``_go_on`` in ``aggregation/aggregator.py``).
+r + 1, and deletes what the run no longer needs (``aggregation/aggregator.py``).
 
 When a node leaves, it may *flush*: it sends a *final* snapshot of each fragment, without waiting
 until they are due.

@@ -97,7 +97,6 @@ class Syncer:
         """Release all payloads. Call it after the event loop has ended."""
         self.aggregator.release()
         self._commits.release_before(layout.MAX_ROUND + 1)
-        self._plugins.loader.release()
         for release in self._plugins.releases:
             release()
         self.context.versions.clear()

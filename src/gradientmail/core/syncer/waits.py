@@ -52,14 +52,16 @@ class RoundDurations:
     ahead: int
     """The steps that a learner can make after its snapshot without the commit."""
     step: float
+    """The time of one training step."""
     quorum: float
     """The time from the start of a round until it has its quorum."""
     sync: float
     """The time from closing a round until its commit is stored."""
     transfer: float
-    """What this node's link needs for the round's deltas and its commit."""
+    """The time that this node's link needs for the round's deltas and its commit."""
     stretch: float = 0.0
-    """How long the round stays open after its quorum for the learners that are awaited."""
+    """How long the round stays open after its quorum for the ``awaited`` learners."""
+    awaited: AbstractSet[str] = frozenset()
 
 
 def transfer(
@@ -104,22 +106,20 @@ def stays_open(
     missing: AbstractSet[str],
     last: Sequence[RoundRecord],
     *,
-    awaited: AbstractSet[str],
     is_new: bool,
     is_ending: bool,
 ) -> float:
-    """How long a round stays open after its quorum, while learners that count are ``missing``.
+    """Return how long a round stays open after its quorum, for the ``missing`` learners.
 
     ``last`` holds up to two records, the newest first. An aggregator that ``is_new`` does not know
-    the run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
-    The ``awaited`` learners get the round's ``stretch``.
+    the run's timing yet. With ``is_ending``, some learner cannot train until the commit.
     """
     if not missing:
         return 0.0
     took_part = {participant.learner for record in last for participant in record.participants}
     patient = is_new or (is_ending and not missing.isdisjoint(took_part))
     seconds = grace(replace(durations, ahead=0) if is_ending else durations, patient=patient)
-    return seconds if missing.isdisjoint(awaited) else max(seconds, durations.stretch)
+    return seconds if missing.isdisjoint(durations.awaited) else max(seconds, durations.stretch)
 
 
 def takeover(durations: RoundDurations) -> float:

@@ -76,6 +76,7 @@ class Carry(Loader):
     ) -> None:
         """Without a ``carry``, the run's recipe chooses the fraction."""
         self._run = RecipeRun.of(context.run)
+        self._poller = context.poller
         self._memory = context.memory
         self._learner = context.learner
         self._job = job
@@ -85,9 +86,10 @@ class Carry(Loader):
         self._sent: dict[int, Outgoing] = {}
         """By fragment, this learner's newest snapshot."""
 
-    def hold(self, outgoing: Outgoing) -> None:
-        """Hold a snapshot that a commit may merge."""
-        self._sent[outgoing.fragment] = outgoing
+    async def hold(self, outgoing: Outgoing) -> None:
+        """Hold a snapshot that a commit may merge, unless it is final and no step follows it."""
+        if not outgoing.final and self._poller.next_round <= outgoing.round:
+            self._sent[outgoing.fragment] = outgoing
 
     def release_used(self) -> None:
         """Release the snapshots whose anchor the learner has replaced."""

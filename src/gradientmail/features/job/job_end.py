@@ -77,8 +77,8 @@ class JobEnd:
         self._name = name
         self._repeats_until: float | None = None
         self.flush = Flush(snapshots, run, shared_state)
-        self.patience = Patience(shared_state, now)
-        self._silence = Patience(shared_state, now)
+        self.patience = Patience(shared_state, now, job.is_holding_back)
+        self._silence = Patience(shared_state, now, job.is_holding_back)
         """The time since the last commit, or since this node has last looked for work."""
         self._is_waiting = False
         self._quiet_since: int | None = None

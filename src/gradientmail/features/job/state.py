@@ -1,6 +1,7 @@
 """What a node's two threads share about its job, and about the other nodes."""
 
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -77,6 +78,8 @@ class JobState:
     """The job's counterpart of the core's ``SharedState``. Each field has one writer."""
 
     shared: SharedState
+    is_holding_back: Callable[[], bool] = lambda: False
+    """Whether the node itself delays its requests now, so that a wait is not the store's."""
 
     # From the learner
     counts: JobCounts = field(default_factory=lambda: JobCounts(fragments=0))

@@ -38,7 +38,7 @@ class StoreWait:
             try:
                 return answers.get(timeout=look)
             except queue.Empty:
-                is_held = job.shared.is_holding_back and not self.is_leaving
+                is_held = job.is_holding_back() and not self.is_leaving
                 silent = 0.0 if is_held else silent + look
                 if silent < max_wait and not job.is_unadmitted:
                     continue

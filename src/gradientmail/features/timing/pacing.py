@@ -7,17 +7,18 @@ from typing import override
 
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange import node_ids
-from gradientmail.core.exchange.records import Fields, RoundRecord
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
 from gradientmail.core.syncer.aggregation.pacing import Pacing, RoundTiming
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Successor
 from gradientmail.features.job.fields import JobManifest, JobRound
 from gradientmail.features.timing.controller import PeriodController
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 from gradientmail.features.timing.loop_load import LoopCosts
-from gradientmail.features.timing.period import Capacity
+from gradientmail.features.timing.period import Capacity, Traffic
 from gradientmail.features.timing.policy import TimingPolicy
 from gradientmail.features.timing.succession import Succession
 
@@ -68,7 +69,7 @@ class SpeedReport:
 
 
 class MeasuredPacing(Pacing):
-    """Asks a ``PeriodController`` about the rounds, and ``Succession`` about the aggregator."""
+    """Lets a ``PeriodController`` time the rounds, by the speeds that the nodes report."""
 
     def __init__(
         self,
@@ -86,14 +87,6 @@ class MeasuredPacing(Pacing):
         latest = context.poller.commit_log.latest
         latest = TimedRound.of_optional(latest)
         self._controller = PeriodController(policy, context.learner, latest, is_billed=is_billed)
-        self._succession = Succession(
-            self._run,
-            policy.traffic,
-            context.learner,
-            context.poller.roster,
-            predecessor=latest.merger if latest and claim.attempt == 1 else "",
-            is_remote=context.settings.is_remote,
-        )
 
     @override
     def expected(self, missing: set[str]) -> set[str]:
@@ -121,11 +114,21 @@ class MeasuredPacing(Pacing):
         fields = {"awaited": chosen.awaited, "period": chosen.period, "merger": merger}
         return RoundTiming(chosen.step, chosen.step_seconds, fields)
 
-    @override
-    def successor(self, record: RoundRecord, collector: Collector) -> str | None:
-        return self._succession.choose(
-            TimedRound.of(record), _reports(collector), own_capacity(self._context)
-        )
+
+def succession(context: Context, claim: RoundClaim, *, traffic: Traffic) -> Successor:
+    """Return the function that chooses the successor of an aggregator that begins at ``claim``."""
+    latest = TimedRound.of_optional(context.poller.commit_log.latest)
+    choice = Succession(
+        ConfiguredRun.of(context.run),
+        traffic,
+        context.learner,
+        context.poller.roster,
+        predecessor=latest.merger if latest and claim.attempt == 1 else "",
+        is_remote=context.settings.is_remote,
+    )
+    return lambda record, collector: choice.choose(
+        TimedRound.of(record), _reports(collector), own_capacity(context)
+    )
 
 
 def _reports(collector: Collector) -> dict[str, TimedSnapshot]:

@@ -11,7 +11,7 @@ from typing import ClassVar, NamedTuple, override
 from gradientmail.algorithm.schedule import FlexibleSchedule
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.waits import RoundDurations
-from gradientmail.core.timing import Timing
+from gradientmail.core.timing import Outlook, Timing
 from gradientmail.features.timing.fields import Period, TimedRound, TimedSnapshot
 from gradientmail.features.timing.period import PeriodChoice, Traffic
 
@@ -81,30 +81,17 @@ class TimingPolicy(Timing, ABC):
     """Whether rounds stop waiting for a live learner that has missed a few of them."""
 
     @override
-    def gap_after(self, latest: RoundRecord | None, step_seconds: float) -> int:
-        return self.expected_gap(
-            latest.round + 1 if latest else 0, _period_of(latest), step_seconds
-        )
-
-    @override
-    def awaited(self, latest: RoundRecord | None) -> set[str]:
+    def outlook(self, latest: RoundRecord | None, *, step: float, poll: float) -> Outlook:
         if latest is None:
-            return set()
-        parts = latest.participants if _period_of(latest) else ()
-        return {*TimedRound.of(latest).awaited, *(part.learner for part in parts)}
-
-    @override
-    def stretch_after(
-        self, latest: RoundRecord | None, *, gap: int, step: float, poll: float
-    ) -> float:
-        if period := _period_of(latest):
-            return period.wait + 3 * poll + 2 * step
-        return STRETCH * gap * step if self.awaited(latest) else 0.0
-
-    @override
-    def has_bursts(self, latest: RoundRecord | None) -> bool:
-        period = _period_of(latest)
-        return period is not None and period.bursts > 0
+            return Outlook(self.expected_gap(0, None, step))
+        record = TimedRound.of(latest)
+        period = record.period
+        gap = self.expected_gap(record.round + 1, period, step)
+        awaited = set(record.awaited)
+        if period is None:
+            return Outlook(gap, awaited, STRETCH * gap * step if awaited else 0.0)
+        awaited.update(part.learner for part in record.participants)
+        return Outlook(gap, awaited, period.wait + 3 * poll + 2 * step, period.bursts > 0)
 
     @abstractmethod
     def gap_seconds(self, period: Period, round_number: int) -> float:
@@ -125,7 +112,3 @@ class TimingPolicy(Timing, ABC):
     @abstractmethod
     def next_rounds(self, review: RoundReview) -> NextRounds:
         """Decide the timing that the aggregator writes into the round's record."""
-
-
-def _period_of(record: RoundRecord | None) -> Period | None:
-    return TimedRound.of(record).period if record else None

@@ -25,7 +25,7 @@ def test_the_closer_waits_anew_for_a_node_that_joins_during_a_commit(monkeypatch
     world = World(DiLoCo(8, 4, in_flight=2, sync_warmup=0))
     closer = world.node("closer", wrap=SlowCommit)
     newcomer = world.node("newcomer")
-    look_around = SnapshotWaiter._look_around
+    look_around = SnapshotWaiter._find_unseen_learners
 
     async def find_the_newcomer(self, collector):
         if (collector.round, world.archive.rounds()) == (SLOW + 1, SLOW):
@@ -39,7 +39,7 @@ def test_the_closer_waits_anew_for_a_node_that_joins_during_a_commit(monkeypatch
         await closer.kill()
         await newcomer.kill()
 
-    monkeypatch.setattr(SnapshotWaiter, "_look_around", find_the_newcomer)
+    monkeypatch.setattr(SnapshotWaiter, "_find_unseen_learners", find_the_newcomer)
     run_virtual(main)
     record = json.loads(world.archive.ever[layout.round_key(SLOW + 1)][0])
     assert [event.learner for event in happened(closer, events.LearnerAppeared)] == ["newcomer"]

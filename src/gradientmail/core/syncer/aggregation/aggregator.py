@@ -25,10 +25,7 @@ from gradientmail.utils.clock import Flag
 
 
 class AggregatorParts(NamedTuple):
-    """The components of a node's ``Aggregator`` that it keeps from one time in the role to another.
-
-    Each ``AggregatorTerm`` receives them.
-    """
+    """The components that an ``Aggregator`` keeps, and gives to each of its terms."""
 
     election: Election
     own_deltas: OwnDeltas
@@ -54,18 +51,19 @@ class AggregatorTerm:
         self._poller = context.poller
         self._parts = parts
         self.claim = claim
-        self._pacing = parts.plugins.pacing(context, claim)
+        pacing = parts.plugins.pacing(context, claim)
+        self._successor = parts.plugins.succession(context, claim)
         waiter = SnapshotWaiter(
             context,
-            self._pacing,
-            parts.commits,
+            expected=pacing.expected,
+            free_uplink=parts.commits.yield_uplink,
             finals_sent=parts.own_deltas.finals_sent,
             stopping=parts.stopping,
             first_round=parts.first_round,
         )
         round_parts = RoundParts(
             waiter,
-            self._pacing,
+            pacing,
             parts.outer_state,
             parts.own_deltas,
             parts.commits,
@@ -98,14 +96,14 @@ class AggregatorTerm:
             self._poller.seek("aggregator", None)
             await self._poller.wait_past(self.claim.round, 0.0, self._parts.stopping)
         elif commit := await self._pipeline.close(self.claim):
-            await self._go_on(commit)
+            await self._after_commit(commit)
 
-    async def _go_on(self, commit: Commit) -> None:
+    async def _after_commit(self, commit: Commit) -> None:
         """Claim the next round and collect garbage, unless another node should take over."""
         parts = self._parts
         record, theta, collected = commit
         snapshots = collected.collector.accepted
-        successor = self._pacing.successor(record, collected.collector)
+        successor = self._successor(record, collected.collector)
         if successor is not None:
             parts.commits.yield_uplink()
             self._handover = successor, collected
@@ -184,7 +182,7 @@ class Aggregator:
         """Close rounds until ``stopping`` is set."""
         try:
             while not self._stopping.is_set():
-                failed_round = await self._attend()
+                failed_round = await self._follow_or_close()
                 if failed_round is not None:
                     await self._context.back_off(TASK, failed_round, self._stopping)
             self._parts.commits.yield_uplink()
@@ -193,7 +191,7 @@ class Aggregator:
             self._parts.cleaner.cancel()
             self._parts.commits.yield_uplink()
 
-    async def _attend(self) -> int | None:
+    async def _follow_or_close(self) -> int | None:
         """Follow a round, or serve a term as aggregator. Report a failure, and return its round."""
         round_number = self._poller.next_round
         failures = self._context.failures

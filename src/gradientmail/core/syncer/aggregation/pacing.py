@@ -1,8 +1,8 @@
-"""``Pacing``: whom an aggregator waits for, when its rounds are due, and who succeeds it."""
+"""``Pacing``: which nodes an aggregator waits for, and what its records say about time."""
 
 from typing import NamedTuple
 
-from gradientmail.core.exchange.records import Fields, RoundRecord
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
@@ -12,29 +12,28 @@ from gradientmail.core.syncer.context import Context
 
 
 class RoundTiming(NamedTuple):
-    """What a round's record says about time."""
+    """The part of a round's record from which nodes derive their timeouts."""
 
     step: int
+    """The run's step at which the round was due."""
     step_seconds: float | None
+    """The nodes' mean time for a step; None if no snapshot reports one."""
     fields: Fields
+    """Further fields for the record."""
 
 
 class Pacing:
-    """One term's decisions about time. By default it follows the schedule, and keeps the role."""
+    """Times one aggregator's rounds. By default they follow the schedule, and await all nodes."""
 
     def __init__(self, context: Context, claim: RoundClaim) -> None:
-        """``claim`` is that of the term's first round."""
+        """``claim`` is that of the first round that this aggregator closes."""
         self._context = context
 
     def expected(self, missing: set[str]) -> set[str]:
-        """The ``missing`` learners that a round still waits for."""
+        """Return those of the ``missing`` learners that a round should wait for."""
         return missing
 
     def timing(self, collector: Collector) -> RoundTiming:
-        """Time a round that is about to be committed."""
+        """Return the timing for the record of a merged round. It is called once for each."""
         step = self._context.run.schedule.due_step(collector.round)
         return RoundTiming(step, waits.mean_step(collector.accepted.values()), {})
-
-    def successor(self, record: RoundRecord, collector: Collector) -> str | None:
-        """The node that should close the round after this commit; None for this one."""
-        return None

@@ -1,24 +1,19 @@
 """Waits for a round's snapshots: first for a quorum, then a grace period for stragglers.
 
-The ``Pacing`` says which nodes are worth waiting for, and ``waits.py`` for how long.
+``waits.py`` has the formulas for how long it waits.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.aggregation.pacing import Pacing
-from gradientmail.core.syncer.commits import Commits
+from gradientmail.core.syncer.aggregation.flushed import FlushedLearners
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.facts import QuorumLacking
 from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.utils.daemon_calls import all_ended
-
-FLUSHED_ROUNDS = 16
-"""After a live learner has flushed, at least this many rounds do not wait for it. At the end of a
-job, the other learners need that long to train on the data that they have claimed."""
 
 
 class QuorumFacts(NamedTuple):
@@ -30,11 +25,11 @@ class QuorumFacts(NamedTuple):
     have_all_reported: bool
     """Whether each live learner's snapshot was accepted or rejected."""
     needs_last_commit: bool
-    """Whether an expected learner may still be waiting for the previous round's commit."""
+    """Whether the round before is still open, and a learner may need its commit to publish."""
     is_sending_finals: bool
     """Whether this node is still uploading its own final deltas."""
     grace_left: float | None
-    """The seconds until the grace ends; None if it has not begun."""
+    """The seconds until the grace period ends; None if it has not begun."""
 
 
 class QuorumState(Enum):
@@ -79,26 +74,27 @@ class SnapshotWaiter:
     def __init__(
         self,
         context: Context,
-        pacing: Pacing,
-        commits: Commits,
         *,
+        expected: Callable[[set[str]], set[str]],
+        free_uplink: Callable[[], None],
         finals_sent: Flag,
         stopping: Flag,
         first_round: int,
     ) -> None:
-        """``first_round`` is the round that was open when this node joined."""
+        """``first_round`` is the round that was open when this node joined.
+
+        ``expected`` returns those of the given learners that are worth waiting for. ``free_uplink``
+        cancels all uploads that no round needs, and is called while this node flushes.
+        """
         self._context = context
         self._poller = context.poller
-        self._pacing = pacing
-        self._commits = commits
+        self._expected = expected
+        self._free_uplink = free_uplink
         self._stopping = stopping
         self._first_round = first_round
         self._finals_sent = finals_sent
         self._quorum_size = context.run.algorithm.quorum_size
-        self._recent: dict[int, RoundRecord] = {}
-        """Records by round. With few fragments, they go back further than the commit log's."""
-        self._have_left = set[str]()
-        """The learners that have left after a flush. If one is live again, it was restarted."""
+        self._flushed = FlushedLearners(context.poller)
 
     async def collect(self, collector: Collector) -> Waited | None:
         """Collect until the round can close; None if it is already committed or this node stops."""
@@ -116,7 +112,7 @@ class SnapshotWaiter:
                 continue
             own = collector.accepted.get(self._context.learner)
             if own is not None and own.final:
-                self._commits.yield_uplink()  # free the bandwidth for the last commits
+                self._free_uplink()
             now = clock.now()
             facts = self._facts(collector, quorum_at if is_in_grace else None, now)
             match decide(facts):
@@ -128,20 +124,22 @@ class SnapshotWaiter:
                 case QuorumState.LACK_QUORUM:
                     if facts.have_all_reported:
                         poller.snapshots.forget_others(collector.round)
-                    self._tell_what_lacks(collector)
+                    self._report_missing_quorum(collector)
                     is_in_grace = False
                     await wait_or_sleep(clock, poller.until_late, changed, self._stopping)
                 case QuorumState.AWAIT_FINALS:
-                    self._commits.yield_uplink()
+                    self._free_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)
                 case QuorumState.BEGIN_GRACE:
                     quorum_at = now
                     is_in_grace = True
-                    await self._look_around(collector)
+                    await self._find_unseen_learners(collector)
                 case QuorumState.GRACE:
                     await wait_or_sleep(clock, facts.grace_left or 0.0, changed, self._stopping)
                 case QuorumState.CLOSE:
-                    await self._finish(collector, everyone=facts.have_all_reported)
+                    if not facts.have_all_reported:  # a poll requests only some of the snapshots
+                        await poller.snapshots.ask_for_all(collector.round)
+                        await collector.take_new()
                     return Waited(quorum_at - began, now - quorum_at)
         return None
 
@@ -157,13 +155,7 @@ class SnapshotWaiter:
             grace_left=None if quorum_at is None else quorum_at + self._grace(collector) - now,
         )
 
-    async def _finish(self, collector: Collector, *, everyone: bool) -> None:
-        """Fetch remaining snapshots, unless ``everyone`` has reported."""
-        if not everyone:  # a poll requests only some of the snapshots
-            await self._poller.snapshots.ask_for_all(collector.round)
-            await collector.take_new()
-
-    def _tell_what_lacks(self, collector: Collector) -> None:
+    def _report_missing_quorum(self, collector: Collector) -> None:
         durations = self._context.measurements.slowest(waits.mean_step(collector.accepted.values()))
         live = self._poller.roster.live
         accepted = collector.accepted.keys()
@@ -173,7 +165,7 @@ class SnapshotWaiter:
         )
         self._context.observe(fact)
 
-    async def _look_around(self, collector: Collector) -> None:
+    async def _find_unseen_learners(self, collector: Collector) -> None:
         """Before closing, find other snapshots of the round, and learners that have just joined."""
         poller = self._poller
         round_number = collector.round
@@ -196,23 +188,13 @@ class SnapshotWaiter:
         return round_number - self._first_round < waits.FIRST_ROUNDS
 
     def _training(self, collector: Collector) -> set[str]:
-        """Return the live learners, but for those whose last steps this fragment already has."""
-        oldest = collector.round - FLUSHED_ROUNDS
-        kept = {number: record for number, record in self._recent.items() if number >= oldest}
-        history = self._poller.commit_log.history
-        self._recent = kept | history
-        flushed = set[str]()
-        for number, record in sorted(self._recent.items()):
-            if record.fragment == collector.fragment.index:
-                finals = {part.learner for part in record.participants if part.final}
-                flushed |= finals if number in history else finals - self._have_left
-            flushed.difference_update(one.learner for one in record.participants if not one.final)
-        self._have_left |= (flushed - self._poller.roster.live) | self._poller.roster.restarted()
+        """Return the live learners that have steps left to send for the round's fragment."""
+        flushed = self._flushed.before(collector.round, collector.fragment.index)
         return set(self._poller.roster.live - flushed)
 
     def _missing(self, collector: Collector) -> set[str]:
         """Return the learners that are worth waiting for and have not reported."""
-        return self._pacing.expected(self._training(collector) - collector.reported)
+        return self._expected(self._training(collector) - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
         round_number = collector.round
@@ -222,14 +204,13 @@ class SnapshotWaiter:
         history = self._poller.commit_log.history
         last = [history[past] for past in (round_number - 1, round_number - 2) if past in history]
         # With these two options, merging every step matters more than speed.
-        is_in_step = options.flush_on_close and options.overlap_steps == 0
+        merges_every_step = options.flush_on_close and options.overlap_steps == 0
         return waits.stays_open(
             self._context.measurements.durations(
                 waits.mean_step(accepted.values()) if is_new else None
             ),
             self._missing(collector),
             last,
-            awaited=self._context.run.timing.awaited(last[0] if last else None),
             is_new=is_new,
-            is_ending=is_in_step or any(snapshot.final for snapshot in accepted.values()),
+            is_ending=merges_every_step or any(snapshot.final for snapshot in accepted.values()),
         )

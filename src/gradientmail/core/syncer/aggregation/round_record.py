@@ -20,6 +20,7 @@ class CollectedRound(NamedTuple):
 
     collector: Collector
     claim: int
+    """The number of the aggregator's claim on the round, counted from 1."""
     waited: Waited
     timing: RoundTiming
 

@@ -31,11 +31,11 @@ class UpdateRule:
         self._context = collector.context
 
     async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
-        """Return the contributions as the record will list them. They have their usual weights."""
+        """Return the contributions, with the weights that the merge uses and the record lists."""
         return participants
 
     def read_history(self) -> None:
-        """Note what the merge needs of earlier records. The next methods run on worker threads."""
+        """Read earlier records now, on the event loop: the later methods run on worker threads."""
 
     def merge(self, old: FragmentState) -> Merge:
         """Return the merge of the round's deltas, which start from ``old``."""
