@@ -1,5 +1,6 @@
 """Data sets that nodes name with ``deal=`` end together, and the run waits for each of them."""
 
+import json
 import time
 
 import pytest
@@ -11,11 +12,11 @@ from torch.utils.data import DataLoader
 import gradientmail as gm
 
 
-def node(folder, name, examples):
+def node(folder, name, examples, algorithm=None):
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     options = {"learner_id": name, "lease_timeout": 2, "rescue_dir": folder}
-    session = gm.Session(model, folder / "run", optimizer=optimizer, **options)
+    session = gm.Session(model, folder / "run", optimizer=optimizer, algorithm=algorithm, **options)
     loader = session.shard(DataLoader(range(examples), 1, shuffle=True), deal=name)
     for _ in session.epochs(1):
         (folder / f"{name}.ready").touch()
@@ -49,6 +50,19 @@ def test_the_smaller_data_set_lasts_until_the_larger_one_ends(tmp_path):
     examples = read(tmp_path)
     assert (count(examples, "large"), count(examples, "small")) == (300, 75)
     assert count(examples[-len(examples) // 3 :], "small") >= 8
+
+
+@pytest.mark.full_size
+def test_data_sets_weigh_the_same_under_the_published_options_too(tmp_path):
+    published = gm.DiLoCo.published(8, 2)
+    with (
+        Forked(node, tmp_path, "large", 120, published) as large,
+        Forked(node, tmp_path, "small", 60, published) as small,
+    ):
+        assert (large.wait(), small.wait()) == (0, 0)
+    records = [json.loads(path.read_bytes()) for path in tmp_path.glob("run/rounds/*.json")]
+    parts = [part for record in records for part in record.get("participants", ())]
+    assert {part["weight"] for part in parts if part.get("is_paced")} == {1.0}
 
 
 @pytest.mark.full_size

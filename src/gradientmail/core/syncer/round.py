@@ -108,12 +108,12 @@ async def close_round(
 
     # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
-    rule = parts.plugins.update_rule(collector)
     async with parts.outer_state.loading(number):
         yield Stage.COLLECT
         waited = await parts.waiter.collect(collector)
         if waited is None:
             return  # another node has committed the round, or this one stops
+        rule = parts.plugins.update_rule(collector)
         collector.participants = tuple(await rule.weigh(participants_of(collector, parts.plugins)))
         if not await parts.outer_state.is_loaded():
             return  # another node has committed the round
