@@ -53,11 +53,11 @@ def start_of(address):
 @pytest.mark.parametrize(
     ("options", "kept"),
     [
-        ({}, [31, 55, 63]),
+        ({}, [63]),
         ({"keep_every": 10}, [19, 39, 59]),
         ({"keep_every": 0}, []),
         ({"momentum_warmup": 0}, []),
-        (THIN, [31, 55, 63]),
+        (THIN, [63]),
     ],
 )
 @pytest.mark.full_size
@@ -78,13 +78,30 @@ def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
 @pytest.mark.full_size
 def test_verify_reports_a_damaged_kept_version(cli):
     trained()
-    (lost,) = Path("run/blobs/rounds/0000000031").iterdir()
+    (lost,) = Path("run/blobs/rounds/0000000063").iterdir()
     lost.write_bytes(b"")
     assert lost.name in cli("verify run").out
 
 
+@pytest.mark.parametrize("options", [THIN, {}])
+@pytest.mark.one_case
+def test_a_run_of_an_earlier_release_goes_on_keeping_three_older_models(options, cli):
+    with gm.Session(own := model(), "run", algorithm=gm.DiLoCo(**PLAIN | options)) as session:
+        count(session, own, 4)
+    manifest = json.loads(Path("run/manifest.json").read_text())
+    del manifest["older_models"]
+    Path("run/manifest.json").write_text(json.dumps(manifest))
+    with gm.Session(own, "run") as session:
+        count(session, own, 66)
+    assert [number for number, _ in cli("status run --json").json["status"]["kept"]] == [31, 55, 63]
+    assert cli("verify run").status == 0
+    assert cli("fork run new --round 40").status == 0
+    assert start_of("new") == [31, 32, 32]
+    assert json.loads(Path("new/manifest.json").read_text())["older_models"] == 1
+
+
 @pytest.mark.parametrize("options", [{}, THIN])
-@pytest.mark.parametrize(("flags", "last"), [("", 69), ("--round 40", 31), ("--round 3", -1)])
+@pytest.mark.parametrize(("flags", "last"), [("", 69), ("--round 65", 63), ("--round 3", -1)])
 @pytest.mark.one_case
 def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags, last, cli):
     trained(**options)

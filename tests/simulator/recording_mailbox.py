@@ -436,6 +436,9 @@ class RecordingMailbox(MemoryMailbox):
         if not self.run.algorithm.full_every:
             refs = record.payloads if is_newest else (record.theta,)
             return {ref.key for ref in refs}
+        newest = self.records[record.fragment :: len(self.run.fragments)][-1]
+        if record.version in newest.older_whole:
+            return {record.theta.key}
         chain = self.records[record.fragment : record.round + 1 : len(self.run.fragments)]
         keys = {commit.update.payload.key for commit in chain[record.whole :] if commit.update}
         if record.whole:

@@ -85,7 +85,7 @@ class DiLoCo(PublishedOptions):
     weights: how each node's delta is weighted in a round: "samples**2/steps", or "samples", which
         gives more weight to a node with small batches.
     keep_every: keeps the model of every Nth sync interval in the mailbox, for ``export --round``
-        and ``fork``; 0 keeps none. Default: three older models at growing distances; none with
+        and ``fork``; 0 keeps none. Default: one from the run's second half; none with
         ``DiLoCo.published``.
     full_every: stores a fragment's full parameters only every Nth version. All other commits store
         only a quantized update in ``commit_dtype``, and the outer momentum stays on the aggregator.

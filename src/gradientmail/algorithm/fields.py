@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from typing import Annotated, Self, override
 
-from gradientmail.core.exchange.fields import any_text, pair, sequence, strictly_increasing
+from gradientmail.algorithm.older_versions import DIGITS
+from gradientmail.core.exchange.fields import any_text, integer, pair, sequence, strictly_increasing
 from gradientmail.core.exchange.records import Count, Manifest, RoundRecord, tensor_name
 from gradientmail.errors import ProtocolError
 from gradientmail.upgrade import records as upgrade
@@ -20,6 +21,8 @@ class ModelManifest(Manifest):
     """The names of the buffers in ``schema``. Buffers get the weighted mean, without momentum."""
     untrained: Annotated[tuple[tuple[str, str], ...], sequence(pair(any_text, any_text))] = ()
     """Names and fingerprints of the creator's tensors that are not exchanged."""
+    older_models: Annotated[int, integer(1, len(DIGITS))] = len(DIGITS)
+    """How many older models the run keeps without ``keep_every``. Earlier releases kept three."""
 
     def __post_init__(self) -> None:
         """Also refuse buffers that are not whole tensors of the schema."""

@@ -57,7 +57,9 @@ class ConfiguredRun(Run):
 
     def older_versions(self, newest: int) -> Sequence[int]:
         """The versions before ``newest − 1`` that a fragment keeps."""
-        return older_versions(newest, self.rules.keep_every, unit=self.storage.every)
+        unit = self.algorithm.full_every or 1
+        count = ModelManifest.of(self.manifest).older_models
+        return older_versions(newest, self.rules.keep_every, unit=unit, count=count)
 
     def kept_rounds(self, last: int) -> list[int]:
         """The ends of the older periods whose whole model is kept after round ``last``."""

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.algorithm.older_versions import OLDER_MODELS
 from gradientmail.algorithm.rules import rules_of
 from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.arithmetic.stored import Stored
@@ -398,6 +399,7 @@ class JobJoiner:
             ExtendedManifest.of(self._steps.manifest_of(draft, init)),
             algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
             averaged=tuple(sorted(draft.averaged)),
+            older_models=OLDER_MODELS,
             untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
             parent=Parent(round=-1, samples=counting.done, lineage=()) if counting.done else None,
             unit=counting.unit,

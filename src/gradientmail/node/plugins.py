@@ -16,7 +16,7 @@ from gradientmail.features.incremental.commits import ThinCommits
 from gradientmail.features.incremental.storage import ThinStorage
 from gradientmail.features.job.bookkeeping import is_paced, ledger_fields, ledger_participant_fields
 from gradientmail.features.job.relay import JobRelay
-from gradientmail.features.metrics.best import best_fields, best_round, metrics_fields
+from gradientmail.features.metrics.best import best_fields, metrics_fields
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
 from gradientmail.features.model_state.transfers import StateTransfers
 from gradientmail.features.model_state.versions import StateChoice
@@ -55,7 +55,7 @@ def aggregator_plugins(
         ),
         succession=partial(succession, traffic=run.traffic),
         commits=commits,
-        retention=partial(KeptVersions, pinned=best_round),
+        retention=KeptVersions,
     )
 
 

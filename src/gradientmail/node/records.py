@@ -8,6 +8,7 @@ from gradientmail.core.exchange.exchange import RecordTypes
 from gradientmail.core.exchange.fields import annotated, sequence
 from gradientmail.features.clipping.fields import ClippedRound
 from gradientmail.features.diagnostics.fields import TalliedRound, TalliedSnapshot
+from gradientmail.features.history.fields import HistoryRound
 from gradientmail.features.incremental.fields import ThinRound, ThinSnapshot
 from gradientmail.features.job.fields import JobManifest, JobParticipant, JobRound, JobSnapshot
 from gradientmail.features.job.seals import SealingExchange
@@ -45,6 +46,7 @@ class ExtendedRound(
     BestRound,
     ClippedRound,
     FormatRound,
+    HistoryRound,
     JobRound,
     RecipeRound,
     StateRound,

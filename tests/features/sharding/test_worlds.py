@@ -358,7 +358,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
     fork_rounds = [-1, *kept_rounds, last - 2, last - 1, last]
     written = {key for key in archive.ever if "/past/" in key}
     swept = written - set(archive.now())
-    assert len(kept_rounds) >= 3
+    assert len(kept_rounds) >= (3 if keep_every else 1)
     assert len(written - swept) <= len(fork_rounds) + RETAINED < len(swept)
 
     after_sweeps = run_virtual(cursors_of_forks)

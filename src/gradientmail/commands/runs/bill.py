@@ -14,6 +14,7 @@ from typing import Any
 
 from gradientmail.algorithm.auto import for_size, resolve
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.older_versions import OLDER_MODELS
 from gradientmail.algorithm.run import cut_into_fragments
 from gradientmail.core.syncer.polling.polls import (
     LEASE_POLLS,
@@ -36,8 +37,6 @@ MONTH_SECONDS = MONTH_HOURS * 3600.0
 OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every", "keep_every")
 """The fields that ``PlannedRun`` shares with ``DiLoCo``."""
 
-OLDER_VERSIONS = 3
-"""A run keeps this many older versions by default. With ``keep_every`` they grow without end."""
 FOLLOWER_MISSES = 3.0
 """In a round, a follower asks this many times for a record or a snapshot that is not there yet."""
 AGGREGATOR_MISSES = 1.5
@@ -248,7 +247,9 @@ def _stored_bytes(workload: PlannedRun, part: Sizes) -> float:
         version = part.theta
         newest = 2 * (part.theta + part.update + part.outer)
     initial = part.theta
-    older = 0 if workload.keep_every == 0 else OLDER_VERSIONS * version
+    # The best model counts too. Those of ``keep_every`` keep their updates, and grow without end.
+    each = version if workload.keep_every else part.theta
+    older = 0 if workload.keep_every == 0 else (OLDER_MODELS + 1) * each
     return (initial + older + newest) * workload.fragments + 2 * workload.nodes * part.delta
 
 

@@ -44,6 +44,19 @@ class CommitReader:
         self, fragment: Fragment, record: RoundRecord | None, download: Download | None = None
     ) -> Payload:
         """The parameters that ``record`` committed; without one, the initial parameters."""
+        try:
+            return await self._read_from_base(fragment, record, download)
+        except Missing:  # the parameters may have been stored later, in place of the updates
+            theta = None
+            if record and self.run.storage.base(record) < record.version:
+                theta = await self.payloads.fetch_surely(record.theta, fragment.theta)
+            if theta is None:
+                raise
+            return theta
+
+    async def _read_from_base(
+        self, fragment: Fragment, record: RoundRecord | None, download: Download | None
+    ) -> Payload:
         base = record
         stored = self.run.storage.base(record) if record else 0
         if record and stored < record.version:

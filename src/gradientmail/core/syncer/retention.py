@@ -29,41 +29,30 @@ class Retention:
     """
 
     def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
-        """``read`` is called once at most for a round."""
-        self._run = run
-        self._last = last
+        """``last`` is the newest committed round. ``read`` is called once at most for a round."""
+        self.run = run
+        self.last = last
         self._read = read
         self._records: dict[int, RoundRecord | None] = {}
 
     async def stale(self, keys: Iterable[str]) -> list[str]:
         """Return the ``keys`` that no node needs any more."""
-        stale = list[str]()
-        payloads = dict[int, list[str]]()
-        for key in keys:
-            round_number = round_of(key)
-            if round_number is None or round_number > self._last:
-                continue
-            if not key.startswith(layout.BLOBS_ROUNDS):
-                stale.append(key)
-            elif round_number + 2 * len(self._run.fragments) <= self._last:
-                payloads.setdefault(round_number, []).append(key)
-        for round_number, round_keys in payloads.items():
-            stale += await self._stale_payloads(round_number, round_keys)
-        return stale
+        return [key for key in keys if self._is_stale(key)]
 
-    async def _stale_payloads(self, round_number: int, keys: list[str]) -> list[str]:  # noqa: ARG002
-        """Return the stale ones among the payloads of a round that has two newer versions."""
-        return keys
+    def _is_stale(self, key: str) -> bool:
+        round_number = round_of(key)
+        kept_for = 2 * len(self.run.fragments) if key.startswith(layout.BLOBS_ROUNDS) else 0
+        return round_number is not None and round_number + kept_for <= self.last
 
     async def expired(self) -> list[str]:
         """The payloads that the commit of round ``last`` has made stale. It needs no listing."""
-        older = self._last - 2 * len(self._run.fragments)
+        older = self.last - 2 * len(self.run.fragments)
         record = await self.record(older) if older >= 0 else None
         return [ref.key for ref in record.payloads] if record else []
 
     async def whole_rounds(self) -> set[int]:
-        """The rounds whose payloads are kept."""
-        return set(range(self._last + 1)[-2 * len(self._run.fragments) :])
+        """The rounds of which the mailbox still holds the committed parameters."""
+        return set(range(self.last + 1)[-2 * len(self.run.fragments) :])
 
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record; None if it is unreadable."""

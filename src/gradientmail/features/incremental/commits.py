@@ -115,7 +115,8 @@ class ThinCommits(PrefetchingCommits):
         if step.clamped:  # an update cannot represent clamping
             await self._full_versions.store(fragment, theta)
             whole = context.run.schedule.version(round_number)
-        return StoredStep(theta, outer, Update(update.ref, theta.ref.sha256), {"whole": whole})
+        fields = {"whole": whole, "older_whole": self._full_versions.older(fragment)}
+        return StoredStep(theta, outer, Update(update.ref, theta.ref.sha256), fields)
 
     async def _hold_theta(self, round_number: int, step: ComputedStep) -> Payload:
         payloads = self._context.payloads
