@@ -8,6 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -36,7 +37,8 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import Election
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
-from gradientmail.core.syncer.commits import Commits
+from gradientmail.core.syncer.commits import store_step
+from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling import roster
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.publisher import Publisher
@@ -152,16 +154,15 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     compute = round_module.compute
-    store = Commits.store
     collectors: dict[tuple[str, int], Collector] = {}
 
     def note_collector(collector: Collector, *rest: Any) -> Any:
         collectors[collector.context.learner, collector.round] = collector
         return compute(collector, *rest)
 
-    async def add_late_snapshots(self: Commits, round_number: int, step: Any) -> Any:
-        exchange = self._context.exchange
-        collector = collectors[self._context.learner, round_number]
+    async def add_late_snapshots(context: Any, round_number: int, step: Any) -> Any:
+        exchange = context.exchange
+        collector = collectors[context.learner, round_number]
         for number, learner in await exchange.snapshots():
             if number == round_number and learner not in collector.accepted:
                 raw = await exchange.snapshot(number, learner)
@@ -176,10 +177,12 @@ def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
                     )
                     both = (*collector.participants, listed)
                     collector.participants = tuple(sorted(both, key=lambda part: part.learner))
-        return await store(self, round_number, step)
+        return await store_step(context, round_number, step)
 
     monkeypatch.setattr(round_module, "compute", note_collector)
-    monkeypatch.setattr(Commits, "store", add_late_snapshots)
+    monkeypatch.setattr(
+        "gradientmail.node.plugins.Plugins", partial(Plugins, store_step=add_late_snapshots)
+    )
 
 
 def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:

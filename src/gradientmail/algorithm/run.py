@@ -14,7 +14,7 @@ from gradientmail.core.exchange.records import Fields
 from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.utils.schema import Schema, TensorSpec
-from gradientmail.utils.slices import SliceSpec
+from gradientmail.utils.slices import SliceSpec, whole_of
 
 
 class ConfiguredRun(Run):
@@ -35,6 +35,7 @@ class ConfiguredRun(Run):
         )
         super().__init__(manifest, algorithm, specs)
         self.schema = manifest.model_schema
+        self.model_names = {spec.name: whole_of(spec).name for spec in specs}
         self.algorithm: DiLoCo = algorithm
         self.rules = self.resolved.rules
         self.format = algorithm.to_json(has_buffers=exact_buffers).get("format", 0)

@@ -20,7 +20,6 @@ from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.timing import Timing
 from gradientmail.errors import RunConfigMismatch, SchemaMismatch
 from gradientmail.utils.schema import Schema, TensorSpec, schema_differences, schema_digest
-from gradientmail.utils.slices import whole_of
 
 SAME_MODEL = "Use the run's model, with the same parameters frozen and tied"
 
@@ -75,14 +74,10 @@ def fragments_of(
 
 
 class Storage:
-    """Which payloads a commit stores. By default: ``theta``, ``outer`` and ``update``."""
+    """Says which payloads of a commit are in the mailbox. By default, all of them are."""
 
-    every: int = 1
-    """One version in this many has its ``theta`` stored."""
     stored: tuple[str, ...] = ("theta", "outer", "update")
-    """The payloads that are stored before the record."""
-    kept: tuple[str, ...] = ("theta",)
-    """The payloads from which a version can be read."""
+    """The payloads that are uploaded before the round's record."""
 
     def mean_bytes(self, fragment: Fragment) -> float:
         """The bytes that a commit of this fragment uploads, on average."""
@@ -90,12 +85,8 @@ class Storage:
         return update + fragment.theta.nbytes + fragment.outer.nbytes
 
     def base(self, record: RoundRecord) -> int:
-        """The newest version up to this commit whose ``theta`` is stored."""
+        """The newest version up to this commit whose parameters are stored in full."""
         return record.version
-
-    def oldest_to_update(self, record: RoundRecord) -> int:
-        """A node that holds this version or a later one reads updates instead of the base."""
-        return record.version - 1
 
 
 class Run:
@@ -115,6 +106,8 @@ class Run:
         """The tensors as the model has them."""
         self.specs = {spec.name: spec for spec in specs}
         """The tensors as the payloads have them, by name."""
+        self.model_names: dict[str, str] = {}
+        """The name in the model of each tensor that has another one in the payloads."""
         self.digest = schema_digest(manifest.schema)
         self.fragments = fragments_of(specs, manifest.plan, algorithm)
         self.schedule = Schedule(algorithm.sync_every, len(self.fragments))
@@ -128,7 +121,7 @@ class Run:
 
     def tensors_of(self, names: Iterable[str]) -> set[str]:
         """Return the names that these tensors of the payloads have in the model."""
-        return {whole_of(self.specs[name]).name for name in names}
+        return {self.model_names.get(name, name) for name in names}
 
 
 def check_schema(run: Run, schema: Schema, advice: str = SAME_MODEL) -> None:

@@ -12,7 +12,9 @@ from gradientmail.features.carry.loader import Carry, carries
 from gradientmail.features.diagnostics.round_tally import tally_fields
 from gradientmail.features.diagnostics.timekeeper import Timekeeper
 from gradientmail.features.history.retention import KeptVersions
-from gradientmail.features.incremental.commits import ThinCommits
+from gradientmail.features.incremental.commits import store_update
+from gradientmail.features.incremental.full_versions import FullVersionUploader
+from gradientmail.features.incremental.held_back import HeldBackDeltas
 from gradientmail.features.incremental.storage import ThinStorage
 from gradientmail.features.job.bookkeeping import is_paced, ledger_fields, ledger_participant_fields
 from gradientmail.features.job.relay import JobRelay
@@ -22,7 +24,7 @@ from gradientmail.features.model_state.transfers import StateTransfers
 from gradientmail.features.model_state.versions import StateChoice
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport, succession
-from gradientmail.features.timing.prefetch import PrefetchingCommits
+from gradientmail.features.timing.prefetch import prefetch
 from gradientmail.node.run import ExtendedRun
 from gradientmail.node.settings import ExtendedSettings
 from gradientmail.node.shared_state import ExtendedSharedState
@@ -33,16 +35,13 @@ def aggregator_plugins(
 ) -> Plugins:
     """Return what any node needs to close the rounds of its run."""
     run = ExtendedRun.of(context.run)
-    commits = PrefetchingCommits
-    if isinstance(run.storage, ThinStorage):
-        commits = partial(ThinCommits, storage=run.storage, shared_state=shared_state)
     states = StateChoice(context)
     round_fields = [ledger_fields, states.round_fields, tally_fields]
     if run.rules.keep_every != 0:
         round_fields.append(best_fields)
     if run.format:
         round_fields.append(format_fields)
-    return Plugins(
+    plugins = Plugins(
         participant_fields=(ledger_participant_fields, metrics_fields),
         round_fields=round_fields,
         cleanups=(states.clean,),
@@ -54,8 +53,29 @@ def aggregator_plugins(
             least_round=lambda: shared_state.requests.least_round,
         ),
         succession=partial(succession, traffic=run.traffic),
-        commits=commits,
-        retention=KeptVersions,
+    )
+    return _with_storage(plugins, context, shared_state)
+
+
+def _with_storage(plugins: Plugins, context: Context, shared_state: ExtendedSharedState) -> Plugins:
+    """Add the features that change what is uploaded, downloaded and kept, if they are on."""
+    run = ExtendedRun.of(context.run)
+    if run.algorithm.adaptive and run.fragments[0].is_quantized:
+        plugins = replace(plugins, prefetch=prefetch)
+    if run.rules.keep_every != 0 or run.algorithm.full_every:
+        plugins = replace(plugins, retention=KeptVersions)
+    if not isinstance(run.storage, ThinStorage):
+        return plugins
+    full_versions = FullVersionUploader(context, run.storage)
+    held_back = HeldBackDeltas(shared_state)
+    return replace(
+        plugins,
+        delta_sender=held_back,
+        releases=(held_back.release_before,),
+        store_step=partial(store_update, full_versions),
+        on_snapshot=(full_versions.note_snapshot,),
+        after_commit=(full_versions.begin_if_due,),
+        on_resign=(full_versions.cancel,),
     )
 
 
@@ -76,11 +96,13 @@ def training_plugins(
     costs = shared_state.costs
     speeds = SpeedReport(context, run.timing, costs, is_billed=bool(settings.is_billed))
     times = Timekeeper(context, shared_state, costs, began_at)
+    plugins = aggregator_plugins(context, settings, shared_state)
     plugins = replace(
-        aggregator_plugins(context, settings, shared_state),
+        plugins,
         tasks=(evaluations.start,),
         relays=(JobRelay(context, shared_state.job).relay,),
         on_snapshot=(
+            *plugins.on_snapshot,
             speeds.note_snapshot,
             times.note_snapshot,
             shared_state.requests.note_snapshot,
@@ -100,7 +122,7 @@ def training_plugins(
             before_upload=(*plugins.before_upload, transfers.before_upload),
             snapshot_fields=(*plugins.snapshot_fields, transfers.snapshot_fields),
             last_downloads=(transfers.bring_newest,),
-            releases=(transfers.release,),
+            releases=(*plugins.releases, transfers.release),
         )
     if carries(run.algorithm, settings.carry):
         carry = Carry(context, shared_state.job, shared_state.outage, settings.carry)

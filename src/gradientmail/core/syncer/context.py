@@ -14,6 +14,7 @@ from gradientmail.core.syncer.facts import Observe
 from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.measurements import Measurements
 from gradientmail.core.syncer.memory import Memory, deltas_in_memory
+from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.core.syncer.versions import Versions
@@ -51,6 +52,7 @@ class Context:
     """Holds the node's versions and outer state, and gives the aggregator its buffers."""
     overflow: Memory
     """Holds the deltas of a large round. It may use files even if ``memory`` does not."""
+    own_deltas: OwnDeltas = field(default_factory=OwnDeltas)
     woken: Signal = field(default_factory=Signal)
     """To be set whenever the learner has changed the shared state."""
 

@@ -1,44 +1,29 @@
 """Keeps a node's own pseudo-gradients (deltas), so that it can merge them without a download."""
 
-from collections.abc import Awaitable, Callable
-
 from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.syncer.context import Context
 from gradientmail.utils.clock import Flag
 
 
 class OwnDeltas:
-    """Holds this node's pseudo-gradients (deltas) in memory until their rounds are committed.
+    """What a node's ``Publisher`` and its ``Aggregator`` share about the node's pseudo-gradients.
 
-    The ``Publisher`` adds them, and the ``Aggregator`` merges them if this node has that role.
     Used on the background thread.
     """
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self) -> None:
         self.cached: dict[int, Payload] = {}
-        """By round, the deltas that this node can merge without a download."""
-        self.merges_them = False
-        """Whether this node expects to close their rounds: after its first commit in a term."""
+        """By round, the pseudo-gradients that this node can merge without a download."""
+        self.is_aggregator = False
+        """Whether this node has committed a round, and holds the claim on the next one."""
         self.finals_sent = Flag()
-        """Cleared while final deltas are uploaded.
+        """Cleared while this node uploads its last pseudo-gradients before it leaves.
 
-        Commits wait meanwhile, since only those deltas would be lost if the node died.
+        It commits no round meanwhile, since only those would be lost if it were killed.
         """
         self.finals_sent.set()
 
-    async def retry_while_open(
-        self, round_number: int, upload: Callable[[], Awaitable[None]]
-    ) -> bool:
-        """Try ``upload`` until it succeeds; False if the round closes first."""
-        while self._context.poller.next_round <= round_number:
-            if await self._context.attempt("publish", upload, round_number):
-                return True
-            self.finals_sent.set()  # the retries may last until the round closes
-        return False
-
     def release_before(self, open_round: int) -> None:
-        """Release the deltas of the rounds that have closed."""
+        """Release the pseudo-gradients of all rounds before ``open_round``."""
         self.cached = {
             number: delta for number, delta in self.cached.items() if number >= open_round
         }

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.loader import Loader
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.run import Run
@@ -12,9 +13,9 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
 from gradientmail.core.syncer.aggregation.pacing import Pacing
 from gradientmail.core.syncer.aggregation.update_rule import UpdateRule
-from gradientmail.core.syncer.commits import Commits
+from gradientmail.core.syncer.commits import ComputedStep, StoredStep, store_step
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.delta_sender import DeltaSender
 from gradientmail.core.syncer.retention import ReadRecord, Retention
 from gradientmail.core.syncer.tasks import Tasks
 
@@ -51,6 +52,10 @@ class Plugins:
     """Each returns fields for one accepted snapshot's entry in the round's record."""
     round_fields: Sequence[RoundFields] = ()
     """Each returns fields for the round's record. One write commits them and the weights."""
+    after_commit: Sequence[Callable[[RoundRecord, Payload], None]] = ()
+    """Each gets this node's commit and its parameters, unless the node hands the role over."""
+    on_resign: Sequence[Callable[[], None]] = ()
+    """Each is called when this node hands the role over, and when it stops."""
     cleanups: Sequence[Cleanup] = ()
     """Each deletes what a commit of these snapshots has made garbage; with None, all garbage."""
 
@@ -65,7 +70,11 @@ class Plugins:
     pacing: Callable[[Context, RoundClaim], Pacing] = Pacing
     succession: Callable[[Context, RoundClaim], Successor] = lambda *_: lambda *_: None
     """Its result names, after each commit, another node that should be the aggregator, or None."""
-    commits: Callable[[Context, OwnDeltas], Commits] = Commits
+    delta_sender: DeltaSender = field(default_factory=DeltaSender)
+    store_step: Callable[[Context, int, ComputedStep], Awaitable[StoredStep]] = store_step
+    """Uploads all that must be in the mailbox before the record of the given round."""
+    prefetch: Callable[[Context, int], Awaitable[object] | None] = lambda *_: None
+    """Returns work that downloads a later round's deltas, and whose result holds them, or None."""
     retention: Callable[[Run, int, ReadRecord], Retention] = Retention
     loader: Loader = field(default_factory=Loader)
 

@@ -9,11 +9,10 @@ from gradientmail.core.exchange.records import Ref, SnapshotRecord, expect_key
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.core.learner.shared_state import Outgoing, Repair, SharedState
 from gradientmail.core.syncer.aggregation.collector import judge
-from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.delta_sender import retry_while_open
 from gradientmail.core.syncer.deltas import DeltaPayload, make_delta
 from gradientmail.core.syncer.facts import DeltaSent
-from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.plugins import Plugins, joined
 from gradientmail.core.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.errors import ProtocolError
@@ -37,8 +36,6 @@ class Publisher:
         shared_state: SharedState,
         *,
         snapshot_buffers: SnapshotBuffers,
-        own_deltas: OwnDeltas,
-        commits: Commits,
         plugins: Plugins,
     ) -> None:
         self._context = context
@@ -46,8 +43,8 @@ class Publisher:
         self._snapshot_buffers = snapshot_buffers
         self._loader = plugins.loader
         self._plugins = plugins
-        self._own_deltas = own_deltas
-        self._commits = commits
+        self._own_deltas = context.own_deltas
+        self._sender = plugins.delta_sender
         self._last_taken = -1, 0.0
         """The round and start time of the last snapshot taken from the outbox."""
         self._paged_in = -1
@@ -58,7 +55,7 @@ class Publisher:
         while True:
             woken = self._context.woken.next
             changed = self._context.poller.changed.next
-            await self._commits.before_snapshot(final=False)
+            await self._sender.prepare(self._context, final=False)
             while self._shared_state.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
                 await self._publish(self._shared_state.outbox.popleft())
@@ -69,7 +66,7 @@ class Publisher:
 
     def release_used(self) -> None:
         """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
-        self._commits.release_before(self._context.poller.next_round)
+        self._own_deltas.release_before(self._context.poller.next_round)
         self._loader.release_used()
 
     async def _prepare_buffer(self) -> None:
@@ -89,24 +86,29 @@ class Publisher:
             await self._context.memory.page_in(anchor.payload.buffer)
 
     async def _publish(self, outgoing: Outgoing) -> None:
-        """Upload one snapshot. Retries until that succeeds or the round closes without it."""
+        """Compute a snapshot's pseudo-gradient, and upload it and its record."""
         context = self._context
-        round_number = outgoing.round
-        if self._last_taken == (round_number, outgoing.started):
+        if self._last_taken == (outgoing.round, outgoing.started):
             return  # after Ctrl-C it may be posted twice
-        self._last_taken = round_number, outgoing.started
+        self._last_taken = outgoing.round, outgoing.started
+        self._announce(outgoing)
+        await self._sender.prepare(context, final=outgoing.final)
+        await self._prepare_buffer()  # first, as the next round may become due at any moment
+        delta = await self._delta(outgoing)
+        if delta is not None:
+            await self._send_with_retries(outgoing, delta)
+
+    def _announce(self, outgoing: Outgoing) -> None:
+        """Tell the plugins, the poller and the learner that the work on a snapshot begins."""
         for note_snapshot in self._plugins.on_snapshot:
             note_snapshot(outgoing)
-        context.poller.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
+        poller = self._context.poller
+        poller.note_snapshot(outgoing.round, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
-            if self._commits.uploads_finals():
-                self._own_deltas.finals_sent.clear()
             self._shared_state.notify_learner()  # the learner may copy the next fragment
-        await self._prepare_buffer()  # first, as the next round may become due at any moment
-        await self._commits.before_snapshot(final=outgoing.final)
-        delta = await self._delta(outgoing)
-        if delta is None:
-            return
+
+    async def _send_with_retries(self, outgoing: Outgoing, delta: DeltaPayload) -> None:
+        """Upload a pseudo-gradient and its record, unless the round closes before that succeeds."""
         sealed: Sealed | None = None
 
         async def attempt() -> None:
@@ -116,9 +118,9 @@ class Publisher:
             sealed = sealed or await self._seal(outgoing, delta)
             await self._send(outgoing, sealed, delta)
 
-        if not await self._own_deltas.retry_while_open(round_number, attempt):
+        if not await retry_while_open(self._context, outgoing.round, attempt):
             # only reports that the snapshot is late
-            await context.attempt("publish", attempt, round_number)
+            await self._context.attempt("publish", attempt, outgoing.round)
 
     async def _delta(self, outgoing: Outgoing) -> DeltaPayload | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.
@@ -152,11 +154,11 @@ class Publisher:
         """Make one attempt to upload the delta and its record, or report that they are too late."""
         context = self._context
         if context.poller.next_round > outgoing.round:
-            await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
+            await self._report_late(self._record(outgoing, delta, sealed.ref, None))
             return
         record, payload = await self._upload(outgoing, sealed, delta)
         if context.poller.next_round > outgoing.round:  # no aggregator will read it any more
-            await self._give_notice(record)
+            await self._report_late(record)
             await context.exchange.delete((payload.ref.key,))
             return
         stored_record = await self._put_record(record)
@@ -169,7 +171,7 @@ class Publisher:
         """Send the delta. Return it, and the record that would name it."""
         context = self._context
         began = context.clock.now()
-        sent = await self._commits.send_delta(outgoing, sealed, is_finite=not delta.not_finite)
+        sent = await self._sender.send(context, outgoing, sealed, is_finite=not delta.not_finite)
         seconds = context.clock.now() - began
         sent.payload.squares = delta.squares
         record = replace(self._record(outgoing, delta, sealed.ref, seconds), **sent.fields)
@@ -188,8 +190,8 @@ class Publisher:
             context.poller.snapshots.add(round_number, context.learner, record)
         context.poller.note_published(round_number)
 
-    async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the aggregator that this upload was late, so that it can allow for that."""
+    async def _report_late(self, record: SnapshotRecord) -> None:
+        """Store a late snapshot's record, from which the aggregator learns to wait longer."""
         context = self._context
         ref = record.payload
         last_round = context.poller.next_round - 1

@@ -58,9 +58,7 @@ from gradientmail.core.syncer.aggregation.round_record import (
     record_of,
 )
 from gradientmail.core.syncer.aggregation.update_rule import compute
-from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.events import RoundSuperseded
@@ -72,8 +70,6 @@ class RoundParts(NamedTuple):
     waiter: SnapshotWaiter
     pacing: Pacing
     outer_state: OuterStateCache
-    own_deltas: OwnDeltas
-    commits: Commits
     identity: RunIdentity
     plugins: Plugins
 
@@ -125,14 +121,14 @@ async def close_round(
     step = await context.offload(compute, collector, rule, parts.outer_state.pop())
     del rule  # it refers to the deltas
     collector.release()
-    parts.own_deltas.cached.pop(number, None)
+    context.own_deltas.cached.pop(number, None)
     merge_seconds = context.clock.now() - began
 
     # 3. Store
     yield Stage.STORE
     began = context.clock.now() - merge_seconds  # leaves out the wait for the round before
     collected = CollectedRound(collector, claim.attempt, waited, parts.pacing.timing(collector))
-    stored = await parts.commits.store(number, step)
+    stored = await parts.plugins.store_step(context, number, step)
 
     # 4. Record
     ours = record_of(collected, step, stored, parts.plugins)
@@ -152,7 +148,7 @@ async def close_round(
     # The record may be another aggregator's, with the same payloads as ours but more snapshots.
     sync_seconds = context.clock.now() - began
     context.measurements.committed(sync_seconds)
-    parts.commits.release_before(number + 1)
+    context.own_deltas.release_before(number + 1)
     parts.outer_state.put(record, stored.theta, stored.outer)
     context.emit(committed(record, sync_seconds))
     yield Commit(record, stored.theta, collected)

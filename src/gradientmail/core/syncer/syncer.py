@@ -8,14 +8,12 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.syncer.aggregation.aggregator import Aggregator
 from gradientmail.core.syncer.connection import NodeConnection
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.fetcher import Fetcher
-from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.core.syncer.relay import Relay
@@ -45,13 +43,9 @@ class Syncer:
         self.exchange = context.exchange
         self.poller = context.poller
         self.token = connection.token
-        self._own_deltas = OwnDeltas(context)
         self._plugins = plugins
-        self._commits = plugins.commits(context, self._own_deltas)
         self.aggregator = Aggregator(
             context,
-            self._own_deltas,
-            self._commits,
             plugins,
             connection.identity,
             connection.stop_closing,
@@ -96,7 +90,7 @@ class Syncer:
     def release(self) -> None:
         """Release all payloads. Call it after the event loop has ended."""
         self.aggregator.release()
-        self._commits.release_before(layout.MAX_ROUND + 1)
+        self.context.own_deltas.cached.clear()
         for release in self._plugins.releases:
             release()
         self.context.versions.clear()
@@ -124,8 +118,6 @@ class TrainingSyncer(Syncer):
             context,
             shared_state,
             snapshot_buffers=snapshot_buffers,
-            own_deltas=self._own_deltas,
-            commits=self._commits,
             plugins=plugins,
         )
         relay = Relay(context, shared_state, snapshot_buffers, publisher, plugins.relays)

@@ -77,7 +77,7 @@ class Versions:
     async def _rebuilt(self, record: RoundRecord) -> Payload | None:
         """Rebuild a version from the held one and the updates since, if cheaper and possible."""
         held_version, base = self._newest[record.fragment]
-        oldest = self._run.storage.oldest_to_update(record)
+        oldest = self._run.storage.base(record) - 2  # the updates that follow older ones are gone
         if record.update is None or not oldest <= held_version < record.version:
             return None
         try:

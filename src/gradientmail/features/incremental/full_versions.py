@@ -19,6 +19,7 @@ from functools import partial
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.commit_reader import CommitReader, Missing
 from gradientmail.core.syncer.context import Context
 from gradientmail.features.history.fields import HistoryRound
@@ -42,6 +43,8 @@ class FullVersionUploader:
         self._stored = defaultdict[int, set[int]](set)
         """By fragment, the versions that this node has stored."""
         self._tasks: dict[str, asyncio.Future[bool]] = {}
+        self._paused_until = -1
+        """The last round for which this node has taken a final snapshot."""
 
     def newest(self, fragment: int) -> int:
         """Return the fragment's newest version that is known to be stored in full."""
@@ -55,12 +58,21 @@ class FullVersionUploader:
         stored = {*named, *self._stored[fragment]}
         return tuple(version for version in self._left_behind(fragment) if version in stored)
 
-    def begin_if_due(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
+    def note_snapshot(self, outgoing: Outgoing) -> None:
+        """While this node flushes, leave its uplink to the last deltas and commits."""
+        if outgoing.final:
+            self._paused_until = outgoing.round
+            self.cancel()
+
+    def begin_if_due(self, record: RoundRecord, theta: Payload) -> None:
         """Start to upload this node's commit in full, and a kept version, if they are due.
 
         While a learner waits for its last rounds, the commit is due two periods later.
         """
+        if record.round < self._paused_until:
+            return
         fragment = record.fragment
+        is_ending = any(part.final for part in record.participants)
         version = record.version - 2 if is_ending else record.version
         if self._storage.last_due(version, fragment) > self.newest(fragment):
             self._begin("newest", partial(self._store_committed, record, theta), record.round)

@@ -21,7 +21,6 @@ class ThinStorage(Storage):
     every: int = 1
     fragments: int = 1
     stored = ("update",)
-    kept = ("theta", "update")
 
     def mean_bytes(self, fragment: Fragment) -> float:
         """The update, and its share of a full version."""
@@ -32,10 +31,6 @@ class ThinStorage(Storage):
     def base(self, record: RoundRecord) -> int:
         """The newest version whose ``theta`` is stored, which the commit's record names."""
         return ThinRound.of(record).whole
-
-    def oldest_to_update(self, record: RoundRecord) -> int:
-        """The oldest version from which a node catches up by updates. Earlier ones may be gone."""
-        return self.base(record) - 2
 
     def last_due(self, version: int, fragment: int) -> int:
         """The last version up to ``version`` whose ``theta`` is due to be stored."""

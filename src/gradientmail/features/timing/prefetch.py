@@ -1,34 +1,26 @@
-"""Downloads the pseudo-gradients (deltas) of a round while the one before is merged."""
+"""Downloads the pseudo-gradients (deltas) of a round while the one before is merged.
+
+Only quantized ones are small enough to hold.
+"""
 
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import override
 
 from gradientmail.core.exchange.records import SnapshotRecord
 from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.errors import GradientMailError
 from gradientmail.features.timing.fields import TimedRound
 from gradientmail.utils.daemon_calls import all_ended
 
 
-class PrefetchingCommits(Commits):
-    """``Commits`` that keep the aggregator's downlink busy, if that shortens the interval."""
-
-    @override
-    def prefetch(self, round_number: int) -> Awaitable[object] | None:
-        pays = _pays_to_prefetch(self._context, round_number)
-        return _download_deltas(self._context, round_number) if pays else None
-
-
-def _pays_to_prefetch(context: Context, round_number: int) -> bool:
-    """Whether deltas are small enough to hold, and transfers or merges nearly limit the period."""
+def prefetch(context: Context, round_number: int) -> Awaitable[object] | None:
+    """Return work that downloads a later round's deltas, if that shortens the sync interval."""
     latest = context.poller.commit_log.latest
     period = TimedRound.of(latest).period if latest else None
-    fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
-    return fragment.is_quantized and period is not None and 2 * period.sized > period.even
+    pays = period is not None and 2 * period.sized > period.even  # transfers nearly limit it
+    return _download_deltas(context, round_number) if pays else None
 
 
 async def _download_deltas(context: Context, round_number: int) -> list[Payload | None]:

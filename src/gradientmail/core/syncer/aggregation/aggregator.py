@@ -15,9 +15,7 @@ from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.core.syncer.aggregation.pipeline import Pipeline
 from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.core.syncer.aggregation.round_record import CollectedRound
-from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.round import Commit, RoundParts
@@ -28,11 +26,9 @@ class AggregatorParts(NamedTuple):
     """The components that an ``Aggregator`` keeps, and gives to each of its terms."""
 
     election: Election
-    own_deltas: OwnDeltas
     identity: RunIdentity
     outer_state: OuterStateCache
     cleaner: Cleaner
-    commits: Commits
     plugins: Plugins
     stopping: Flag
     first_round: int
@@ -56,8 +52,6 @@ class AggregatorTerm:
         waiter = SnapshotWaiter(
             context,
             expected=pacing.expected,
-            free_uplink=parts.commits.yield_uplink,
-            finals_sent=parts.own_deltas.finals_sent,
             stopping=parts.stopping,
             first_round=parts.first_round,
         )
@@ -65,8 +59,6 @@ class AggregatorTerm:
             waiter,
             pacing,
             parts.outer_state,
-            parts.own_deltas,
-            parts.commits,
             parts.identity,
             parts.plugins,
         )
@@ -85,8 +77,8 @@ class AggregatorTerm:
 
     async def __aexit__(self, *_: object) -> None:
         """Tell the publisher that another node may merge its deltas, and drop the next rounds."""
-        if self._parts.own_deltas.merges_them:
-            self._parts.own_deltas.merges_them = False
+        if self._context.own_deltas.is_aggregator:
+            self._context.own_deltas.is_aggregator = False
             self._poller.changed.set()
         await self._pipeline.abandon()
 
@@ -102,17 +94,16 @@ class AggregatorTerm:
         """Claim the next round and collect garbage, unless another node should take over."""
         parts = self._parts
         record, theta, collected = commit
-        snapshots = collected.collector.accepted
         successor = self._successor(record, collected.collector)
         if successor is not None:
-            parts.commits.yield_uplink()
+            _resign(parts.plugins)
             self._handover = successor, collected
             return
-        is_ending = any(snapshot.final for snapshot in snapshots.values())
-        parts.commits.after_commit(record, theta, is_ending=is_ending)
+        for note_commit in parts.plugins.after_commit:
+            note_commit(record, theta)
         if await parts.election.claim_next(record.round + 1):
             self.claim = RoundClaim(record.round + 1, attempt=1)
-            parts.own_deltas.merges_them = True
+            self._context.own_deltas.is_aggregator = True
         await parts.cleaner.begin(collected)
 
     async def hand_over(self) -> None:
@@ -121,6 +112,11 @@ class AggregatorTerm:
             successor, collected = self._handover
             await self._parts.election.claim_next(self.claim.round + 1, successor)
             await self._parts.cleaner.begin(collected)
+
+
+def _resign(plugins: Plugins) -> None:
+    for resign in plugins.on_resign:
+        resign()
 
 
 TASK = "close round"
@@ -135,8 +131,6 @@ class Aggregator:
     def __init__(
         self,
         context: Context,
-        own_deltas: OwnDeltas,
-        commits: Commits,
         plugins: Plugins,
         identity: RunIdentity,
         stopping: Flag,
@@ -153,15 +147,13 @@ class Aggregator:
             context.clock,
             context.emit,
             stopping,
-            loses_momentum=not commits.stores_outer,
+            loses_momentum="outer" not in context.run.storage.stored,
         )
         self._parts = AggregatorParts(
             election=election,
-            own_deltas=own_deltas,
             identity=identity,
-            outer_state=OuterStateCache(context, is_stored=commits.stores_outer),
+            outer_state=OuterStateCache(context),
             cleaner=Cleaner(context, identity, plugins),
-            commits=commits,
             plugins=plugins,
             stopping=self._stopping,
             first_round=context.poller.next_round,
@@ -185,11 +177,11 @@ class Aggregator:
                 failed_round = await self._follow_or_close()
                 if failed_round is not None:
                     await self._context.back_off(TASK, failed_round, self._stopping)
-            self._parts.commits.yield_uplink()
+            _resign(self._parts.plugins)
             await self._parts.cleaner.wait()
         finally:
             self._parts.cleaner.cancel()
-            self._parts.commits.yield_uplink()
+            _resign(self._parts.plugins)
 
     async def _follow_or_close(self) -> int | None:
         """Follow a round, or serve a term as aggregator. Report a failure, and return its round."""

@@ -45,10 +45,10 @@ class OuterStateCache:
     thread.
     """
 
-    def __init__(self, context: Context, *, is_stored: bool) -> None:
-        """Unless the outer state ``is_stored`` in the mailbox, this cache has the only copy."""
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._is_stored = is_stored
+        self._is_stored = "outer" in context.run.storage.stored
+        """Whether the mailbox has the outer state. If not, this cache has the only copy."""
         self._outers: dict[int, Payload] = {}
         """By fragment, the outer state of this node's last commit."""
         self._loading: asyncio.Future[bool] | None = None
@@ -59,12 +59,12 @@ class OuterStateCache:
         """Rounds whose outer state failed to load. If it fails again, the momentum is reset."""
 
     def put(self, record: RoundRecord, theta: Payload, outer: Payload) -> None:
-        """Hold what this node has committed."""
+        """Hold the parameters and the outer state that this node has committed."""
         self._context.versions.put(record, theta)
         self._outers[record.fragment] = outer
 
     def pop(self) -> CommittedState:
-        """Remove and return the state that was loaded last."""
+        """Remove and return the state that ``loading`` has loaded. The caller may overwrite it."""
         if self._ready is None:
             raise RuntimeError("no state is loaded")
         fragment, state = self._ready
@@ -73,7 +73,7 @@ class OuterStateCache:
         return state
 
     def clear(self) -> None:
-        """Release everything."""
+        """Release the outer state of all fragments, and the buffers kept for merging."""
         self._outers.clear()
         self._loading = None
         self._ready = None
@@ -93,7 +93,7 @@ class OuterStateCache:
             del loading  # break the cycle from its error to this frame
 
     async def is_loaded(self) -> bool:
-        """Wait for the state. False if the round is committed, since it may then be deleted."""
+        """Wait until ``pop`` has a state. Return False if another node has committed the round."""
         return self._loading is not None and await self._loading
 
     async def _load(self, round_number: int) -> bool:
@@ -101,7 +101,7 @@ class OuterStateCache:
         fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
         record = context.poller.commit_log.newest(fragment.index)
         self._ready = None
-        await self._turn_to(fragment)
+        await self._page_in_only(fragment)
         try:
             if record is None:
                 theta = context.versions.held(fragment.index)
@@ -150,7 +150,7 @@ class OuterStateCache:
         buffer = await self._context.memory.blank(fragment.outer.nbytes + CACHE_LINE)
         return None if buffer is None else fragment.outer.blank(lambda nbytes: buffer[:nbytes])
 
-    async def _turn_to(self, fragment: Fragment) -> None:
+    async def _page_in_only(self, fragment: Fragment) -> None:
         """Set the outer state of all other fragments aside, and page in this one's.
 
         State that cannot be read back is dropped. If it cannot be written, it is dropped only if

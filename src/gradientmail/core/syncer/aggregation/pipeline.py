@@ -63,7 +63,7 @@ class Pipeline:
         return False
 
     def _prefetch(self, round_number: int) -> None:
-        downloads = self._parts.commits.prefetch(round_number)
+        downloads = self._parts.plugins.prefetch(self._context, round_number)
         self._prefetching = None if downloads is None else asyncio.ensure_future(downloads)
 
     async def abandon(self) -> None:

@@ -76,23 +76,19 @@ class SnapshotWaiter:
         context: Context,
         *,
         expected: Callable[[set[str]], set[str]],
-        free_uplink: Callable[[], None],
-        finals_sent: Flag,
         stopping: Flag,
         first_round: int,
     ) -> None:
         """``first_round`` is the round that was open when this node joined.
 
-        ``expected`` returns those of the given learners that are worth waiting for. ``free_uplink``
-        cancels all uploads that no round needs, and is called while this node flushes.
+        ``expected`` returns those of the given learners that are worth waiting for.
         """
         self._context = context
         self._poller = context.poller
         self._expected = expected
-        self._free_uplink = free_uplink
         self._stopping = stopping
         self._first_round = first_round
-        self._finals_sent = finals_sent
+        self._finals_sent = context.own_deltas.finals_sent
         self._quorum_size = context.run.algorithm.quorum_size
         self._flushed = FlushedLearners(context.poller)
 
@@ -110,9 +106,6 @@ class SnapshotWaiter:
             changed = poller.changed.next
             if await collector.take_new():
                 continue
-            own = collector.accepted.get(self._context.learner)
-            if own is not None and own.final:
-                self._free_uplink()
             now = clock.now()
             facts = self._facts(collector, quorum_at if is_in_grace else None, now)
             match decide(facts):
@@ -128,7 +121,6 @@ class SnapshotWaiter:
                     is_in_grace = False
                     await wait_or_sleep(clock, poller.until_late, changed, self._stopping)
                 case QuorumState.AWAIT_FINALS:
-                    self._free_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)
                 case QuorumState.BEGIN_GRACE:
                     quorum_at = now
