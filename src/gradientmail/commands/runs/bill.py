@@ -242,7 +242,7 @@ def _stored_bytes(workload: PlannedRun, part: Sizes) -> float:
     if workload.full_every:
         # With incremental commits, a version takes a full one and half the updates until the next.
         version = part.theta + part.update * workload.full_every / 2
-        newest = version + part.update
+        newest = version + 2 * part.update
     else:
         version = part.theta
         newest = 2 * (part.theta + part.update + part.outer)
