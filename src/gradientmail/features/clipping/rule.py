@@ -31,7 +31,7 @@ class Clipping(UpdateRule):
 
     @override
     async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
-        for learner, payload in self._collector.payloads.items():
+        for learner, payload in self.collector.payloads.items():
             self._lengths[learner] = self._run.length(self._fragment, payload.squares or {})
         await self._clip()
         return [self._judged(ClippedParticipant.of(part)) for part in participants]
@@ -47,7 +47,7 @@ class Clipping(UpdateRule):
 
     async def _clip(self) -> None:
         """Find the outliers, and a verdict on each."""
-        context = self._context
+        context = self.context
         run = self._run
         if not run.rules.guard:
             return
@@ -55,7 +55,7 @@ class Clipping(UpdateRule):
             learner: guard.Move(
                 self._lengths[learner], snapshot.steps, snapshot.tokens, snapshot.local_step
             )
-            for learner, snapshot in self._collector.accepted.items()
+            for learner, snapshot in self.collector.accepted.items()
         }
         judging = Guard(run, self._fragment, context.poller.commit_log.history.values(), moves)
         has_own_heads = False
@@ -69,7 +69,7 @@ class Clipping(UpdateRule):
         # Neither weight decay nor a delta that nothing could be compared with is the usual one.
         self._usual = judging.usual if has_own_heads else judging.next_reference()
         for learner in judging.long:
-            delta = self._fragment.delta_in(self._collector.payloads[learner])
+            delta = self._fragment.delta_in(self.collector.payloads[learner])
             tensors = [delta[spec.name] for spec in run.trained(self._fragment)]
             sketch = await context.offload(
                 guard.sketch, context.device, tensors, moves[learner].norm
@@ -82,7 +82,7 @@ class Clipping(UpdateRule):
         Learners may train unequal parts of a slice. So slices count only ``with_slices``, since a
         whole period is better evidence where one is available.
         """
-        context = self._context
+        context = self.context
         return [
             spec
             for spec in self._run.trained(self._fragment)
@@ -97,7 +97,7 @@ class Clipping(UpdateRule):
         if sum(spec.count for spec in common) < FEW:
             return {}
         squares = {
-            learner: payload.squares or {} for learner, payload in self._collector.payloads.items()
+            learner: payload.squares or {} for learner, payload in self.collector.payloads.items()
         }
         return {
             learner: move._replace(norm=math.sqrt(sum(squares[learner][s.name] for s in common)))
@@ -106,9 +106,9 @@ class Clipping(UpdateRule):
 
     def _most_train(self, spec: TensorSpec) -> bool:
         """Whether a tensor's median delta exceeds mere weight decay. Runs on a worker thread."""
-        context = self._context
+        context = self.context
         by_length = sorted(
-            self._collector.payloads.values(), key=lambda held: (held.squares or {})[spec.name]
+            self.collector.payloads.values(), key=lambda held: (held.squares or {})[spec.name]
         )
         median = by_length[(len(by_length) - 1) // 2]
         delta = self._fragment.delta_in(median)

@@ -31,12 +31,12 @@ class RecipeRule(Clipping):
     def __init__(self, collector: Collector) -> None:
         super().__init__(collector)
         self._run: RecipeRun = RecipeRun.of(collector.context.run)
-        self._agreement = _Agreement(self._context.device)
+        self._agreement = _Agreement(self.context.device)
 
     @override
     async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
         def weighed(part: Participant) -> Participant:
-            snapshot = RecipeSnapshot.of(self._collector.accepted[part.learner])
+            snapshot = RecipeSnapshot.of(self.collector.accepted[part.learner])
             weight = self._run.weight(
                 part.tokens, part.steps, is_paced=JobParticipant.of(part).is_paced
             )
@@ -48,13 +48,13 @@ class RecipeRule(Clipping):
 
     @override
     def read_history(self) -> None:
-        self._history = _history_of(self._run, self._collector)
+        self._history = _history_of(self._run, self.collector)
 
     @override
     def merge(self, old: FragmentState) -> Merge:
         run = self._run
-        collector = self._collector
-        device = self._context.device
+        collector = self.collector
+        device = self.context.device
         parts = list(map(RecipeParticipant.of, collector.participants))
         merged = [part for part in parts if part.scale]
         self._facts = Round(
@@ -69,7 +69,7 @@ class RecipeRule(Clipping):
             device,
             collector.fragment,
             deltas,
-            self._context.memory.take,
+            self.context.memory.take,
             self._facts,
             theta=old.theta,
         )
@@ -86,7 +86,7 @@ class RecipeRule(Clipping):
         measured = Measured(self._history.own.next_gain)
         if (agreement := self._agreement.cosine()) is not None:
             repeats = any(
-                RecipeSnapshot.of(each).repeats for each in self._collector.accepted.values()
+                RecipeSnapshot.of(each).repeats for each in self.collector.accepted.values()
             )
             cosine = self._merge.trained_cosine(products)
             signal = Cosines(agreement, cosine, self._step.momentum, repeats)

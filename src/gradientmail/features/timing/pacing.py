@@ -94,7 +94,7 @@ class MeasuredPacing(Pacing):
 
     @override
     def timing(self, collector: Collector) -> RoundTiming:
-        context = self._context
+        context = self.context
         previous = collector.previous
         samples = (
             JobRound.of(previous).samples_so_far

@@ -27,7 +27,7 @@ class Pacing:
 
     def __init__(self, context: Context, claim: RoundClaim) -> None:
         """``claim`` is that of the first round that this aggregator closes."""
-        self._context = context
+        self.context = context
 
     def expected(self, missing: set[str]) -> set[str]:
         """Return those of the ``missing`` learners that a round should wait for."""
@@ -35,5 +35,5 @@ class Pacing:
 
     def timing(self, collector: Collector) -> RoundTiming:
         """Return the timing for the record of a merged round. It is called once for each."""
-        step = self._context.run.schedule.due_step(collector.round)
+        step = self.context.run.schedule.due_step(collector.round)
         return RoundTiming(step, waits.mean_step(collector.accepted.values()), {})

@@ -27,8 +27,8 @@ class UpdateRule:
     """
 
     def __init__(self, collector: Collector) -> None:
-        self._collector = collector
-        self._context = collector.context
+        self.collector = collector
+        self.context = collector.context
 
     async def weigh(self, participants: Sequence[Participant]) -> Sequence[Participant]:
         """Return the contributions, with the weights that the merge uses and the record lists."""
@@ -39,17 +39,17 @@ class UpdateRule:
 
     def merge(self, old: FragmentState) -> Merge:
         """Return the merge of the round's deltas, which start from ``old``."""
-        context = self._context
+        context = self.context
         deltas: list[Delta] = []
-        for part in self._collector.participants:
-            payload = self._collector.payloads[part.learner]
-            tensors = self._collector.fragment.delta_in(payload)
+        for part in self.collector.participants:
+            payload = self.collector.payloads[part.learner]
+            tensors = self.collector.fragment.delta_in(payload)
             deltas.append(Delta(tensors, payload.squares or {}, part.weight))
         return Merge(context.run.algorithm.merge, deltas, context.device, context.memory.take)
 
     def outer_step(self, spec: TensorSpec, change: Transition) -> OuterStep:
         """Return the step that is about to apply one tensor's merged delta."""
-        options = self._context.run.algorithm
+        options = self.context.run.algorithm
         return OuterStep(options.outer_lr, options.outer_momentum, options.commit_dtype)
 
     def fields(self, products: Mapping[str, float]) -> Fields:
