@@ -39,7 +39,7 @@ from gradientmail.features.diagnostics.nearby import other_runs
 from gradientmail.features.diagnostics.observers import observer
 from gradientmail.features.diagnostics.old_run import resumed_state
 from gradientmail.features.first_upload.own_weights import OwnWeights
-from gradientmail.features.first_upload.shared_upload import FirstUpload, SharedUpload
+from gradientmail.features.first_upload.shared_upload import FirstUpload, shared_upload
 from gradientmail.features.job.fields import Parent
 from gradientmail.features.job.run_end import RunEnd, ending_of
 from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
@@ -377,7 +377,7 @@ class JobJoiner:
         )
 
     async def _create(self, draft: JobDraft) -> Manifest:
-        upload = SharedUpload(
+        upload = shared_upload(
             self._exchange, self._payloads, draft, self._settings, self._clock, self._emit
         )
         stored = await self._steps.create(draft, upload, partial(self._store_manifest, draft))

@@ -1,9 +1,9 @@
 """How nodes that find no run in the mailbox agree on one, the *creator*, that creates it.
 
-The holder of the newest creation claim uploads the initial parameters and then the *manifest*,
-which lists the run's tensors and options. The first manifest stored defines the run. The other
-nodes wait for it. If the uploads stall, or the
-creator's lease ends, a waiting node takes the next claim and creates the run itself.
+The holder of the newest creation claim uploads the initial weights and then the *manifest*, which
+lists the run's tensors and options. The first manifest stored defines the run, and the other nodes
+wait for it. If the uploads stall, or the creator's lease ends, a waiting node takes the next claim
+and creates the run itself.
 """
 
 import itertools
@@ -33,10 +33,11 @@ from gradientmail.events.reporting import is_due
 from gradientmail.utils.clock import Clock
 
 STALLED_POLLS = 30
+"""A creator that stores no payload is replaced after this many poll intervals at the earliest."""
 ABSENT_SECONDS = 5.0
 """A creator is gone after this many seconds without a lease. A mount may show leases late."""
 OUTAGE_SECONDS = 5.0
-"""One poll counts at most this many seconds toward a lease's timeout: more may be an outage."""
+"""If a poll is later than this many seconds, the rest does not count toward a lease's timeout."""
 FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
 
@@ -48,25 +49,25 @@ class Draft:
     algorithm: PublishedOptions
     fragments: Sequence[Fragment]
     buffers: Sequence[memoryview]
-    """The initial parameters of each fragment."""
+    """The initial weights of each fragment, as uncompressed payloads."""
 
 
-class Creating(NamedTuple):
+class CreatorProgress(NamedTuple):
     """How far another node, which holds a lease, has come in creating the run."""
 
-    attempt: int
-    """The number of its claim."""
+    claim: int
+    """The number of that node's creation claim. It rises whenever a node takes over."""
     keys: set[str]
-    """The initial payloads so far."""
+    """The keys of the initial weights that are stored so far."""
 
 
 class CreatorWatch:
-    """Waits for the manifest, and claims the run's creation if no live node is at it."""
+    """Waits for the manifest, and makes this node the creator if no live node is creating it."""
 
     def __init__(
         self, exchange: Exchange, clock: Clock, settings: Settings, largest: int, emit: Callback
     ) -> None:
-        """The timeout for the creator's uploads grows with the ``largest`` fragment's bytes."""
+        """``largest`` is the largest fragment's size in bytes. It sets an upload's timeout."""
         self._exchange = exchange
         self._clock = clock
         self._settings = settings
@@ -77,13 +78,15 @@ class CreatorWatch:
         self._polls = itertools.count(1)
 
     async def wait[T](
-        self, find_work: Callable[[Creating], Awaitable[T | None]]
+        self, find_work: Callable[[CreatorProgress], Awaitable[T | None]]
     ) -> Manifest | T | None:
         """Return the manifest, or None if this node is to create the run.
 
-        If ``find_work`` finds something to do meanwhile, return that. The wait may then be
-        repeated. A run that has lost its manifest raises ``ProtocolError``, because a new manifest
-        could differ from the options that running nodes use.
+        Each poll that finds a live creator calls ``find_work``. If that returns anything but None,
+        so does this method, and the caller may then wait again.
+
+        Raises ``ProtocolError`` if a run has lost its manifest, because a new one could differ
+        from the options that running nodes use.
         """
         exchange = self._exchange
         settings = self._settings
@@ -110,19 +113,20 @@ class CreatorWatch:
                     break
             elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
                 self._emit(WaitingForCreator(learner=creator, uploads=len(keys)))
-            if beats and (work := await find_work(Creating(attempt, keys))) is not None:
+            progress = CreatorProgress(attempt, keys)
+            if beats and (work := await find_work(progress)) is not None:
                 return work
             await self._clock.sleep(min(settings.shortest_poll * polls, settings.poll_interval))
         return None
 
     async def _is_gone(self, beats: Sequence[str], silent_seconds: float) -> bool:
+        """Whether the creator's lease has ended, given its heartbeats' keys and its silence."""
         if not beats:
             return silent_seconds > ABSENT_SECONDS
         if silent_seconds <= self._settings.lease_timeout:
             return False
-        beat = (
-            await self._exchange.beat(beats[-1]) or Beat()
-        )  # it may renew less often than this node
+        # The creator may renew its lease less often than this node does.
+        beat = await self._exchange.beat(beats[-1]) or Beat()
         return silent_seconds > 2 * (beat.every or BEAT_SECONDS)
 
 
@@ -137,6 +141,7 @@ class _StallTimer:
         self._value: object = None
 
     def seconds(self, value: object) -> float:
+        """Return the seconds for which the calls have passed this same ``value``."""
         now = self._clock.now()
         self._since += max(now - self._asked - self._most, 0.0)
         if value != self._value:
@@ -147,32 +152,42 @@ class _StallTimer:
 
 
 def _is_init(key: str) -> bool:
-    """Whether ``key`` names an initial payload. Only those count as a creator's progress."""
+    """Whether ``key`` names a fragment's initial weights, rather than a stray object."""
     blob = layout.parse_blob_key(key)
     return blob is not None and blob.kind == "init"
 
 
-class InitialUpload:
-    """Uploads a new run's initial parameters, a fragment at a time, and then its manifest."""
+type Seal = Callable[[int], Awaitable[Sealed]]
+"""Returns the initial weights of the fragment with this index, ready for upload."""
+type Upload = Callable[[tuple[Ref, ...], Seal], Awaitable[None]]
+"""Gets the initial weights stored that the references name, one for each fragment."""
 
-    def __init__(self, exchange: Exchange, payloads: PayloadCache, draft: Draft) -> None:
+
+class InitialUpload:
+    """Stores a new run's initial weights, and then its manifest."""
+
+    def __init__(
+        self, exchange: Exchange, payloads: PayloadCache, draft: Draft, upload: Upload | None = None
+    ) -> None:
+        """By default, the fragments are uploaded in turn. So are those that ``upload`` omits."""
         self._exchange = exchange
         self._payloads = payloads
         self._draft = draft
+        self._upload = upload or partial(upload_in_turn, payloads.store)
         self._sealed = dict[int, Sealed]()
 
     async def create(
         self, store_manifest: Callable[[tuple[Ref, ...]], Awaitable[Manifest]]
     ) -> tuple[Manifest, list[Payload]]:
-        """Return the manifest that was stored first, and this node's parameters as payloads.
+        """Return the manifest that was stored first, and this node's weights as payloads.
 
-        Initial payloads that the manifest does not name are deleted. They come from creators that
+        Initial weights that the manifest does not name are deleted. They come from creators that
         died, or from this node if another node's manifest was stored first.
         """
         exchange = self._exchange
         fragments = self._draft.fragments
         refs = tuple([(await self._seal(fragment.index)).ref for fragment in fragments])
-        await self._upload(refs)
+        await self._upload(refs, self._seal)
         # During the uploads, a launch script may have cleared the address, or a node of a deleted
         # run may have committed.
         uploaded = set(await exchange.keys(layout.BLOBS_INIT))
@@ -182,21 +197,20 @@ class InitialUpload:
                 if ref.key not in uploaded:
                     await self._payloads.store(await self._seal(index))
             stored = await store_manifest(refs)
-        await self._tidy(stored)
+        await self._delete_unused(stored)
         layouts = [fragment.theta for fragment in fragments]
         return stored, list(map(self._payloads.hold, refs, self._draft.buffers, layouts))
 
     async def _seal(self, index: int) -> Sealed:
-        if index not in self._sealed:
-            unsealed = PayloadBuffer(self._draft.buffers[index], self._draft.fragments[index].theta)
-            self._sealed[index] = await seal_initial(self._payloads, index, unsealed)
-        return self._sealed[index]
+        if index in self._sealed:
+            return self._sealed[index]
+        unsealed = PayloadBuffer(self._draft.buffers[index], self._draft.fragments[index].theta)
+        sealed = await seal_initial(self._payloads, index, unsealed)
+        if sealed.stored is sealed.buffer:  # compressed copies would add up to a second model
+            self._sealed[index] = sealed
+        return sealed
 
-    async def _upload(self, refs: tuple[Ref, ...]) -> None:
-        for index in range(len(refs)):
-            await self._payloads.store(await self._seal(index))
-
-    async def _tidy(self, stored: Manifest) -> None:
+    async def _delete_unused(self, stored: Manifest) -> None:
         initial_keys = set(filter(_is_init, await self._exchange.keys(layout.BLOBS_INIT)))
         unused = initial_keys - {ref.key for ref in stored.init}
         # During a pause of this node, another run may have taken the place of this one.
@@ -204,6 +218,14 @@ class InitialUpload:
             await self._exchange.delete(sorted(unused))
 
 
+async def upload_in_turn(
+    store: Callable[[Sealed], Awaitable[object]], refs: tuple[Ref, ...], seal: Seal
+) -> None:
+    """Pass each fragment's initial weights to ``store``, one fragment at a time."""
+    for index in range(len(refs)):
+        await store(await seal(index))
+
+
 async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:
-    """A fragment's initial parameters, ready for upload."""
+    """Return a fragment's initial weights with their hash and key, ready for upload."""
     return await payloads.seal(unsealed, partial(layout.init_blob_key, fragment))

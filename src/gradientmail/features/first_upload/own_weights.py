@@ -13,7 +13,7 @@ from gradientmail.core.exchange.records import Manifest, Ref
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.run_creation import Creating, CreatorWatch, seal_initial
+from gradientmail.core.syncer.run_creation import CreatorProgress, CreatorWatch, seal_initial
 from gradientmail.core.syncer.run_discovery import newest_ref
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.features.first_upload.shared_upload import FirstUpload, Wanted, read_wanted
@@ -44,11 +44,11 @@ class OwnWeights:
         seen_claims = set[int]()
         seen_keys = set[str]()
 
-        async def find_work(creating: Creating) -> Wanted | str | None:
-            if creating.attempt not in seen_claims and (wanted := await read_wanted(self.exchange)):
-                seen_claims.add(creating.attempt)
+        async def find_work(progress: CreatorProgress) -> Wanted | str | None:
+            if progress.claim not in seen_claims and (wanted := await read_wanted(self.exchange)):
+                seen_claims.add(progress.claim)
                 return wanted
-            return min(creating.keys - seen_keys, default=None)
+            return min(progress.keys - seen_keys, default=None)
 
         upload = None
         while isinstance(found := await self.on_loop(watch.wait(find_work)), Wanted | str):
@@ -64,7 +64,7 @@ class OwnWeights:
                 if payload := await self.hold(fragment, upload.contribute(sealed)):
                     seen_keys.add(payload.ref.key)
                 del sealed, payload  # before the next copy is made
-        if upload is not None:  # a claim may have come after the creator deleted them
+        if upload is not None:  # this node may have claimed after the creator's cleanup
             await self.on_loop(upload.clear())
         return found
 

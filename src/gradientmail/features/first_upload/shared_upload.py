@@ -8,19 +8,17 @@ not depend on them.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from functools import partial
-from typing import Annotated, override
+from typing import Annotated
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.fields import annotated, sequence
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import MANIFEST_LIMIT, Manifest, Record, Ref
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, Record, Ref
 from gradientmail.core.exchange.sealing import Payload, Sealed
-from gradientmail.core.syncer.run_creation import Draft, InitialUpload
+from gradientmail.core.syncer.run_creation import Draft, InitialUpload, Seal, upload_in_turn
 from gradientmail.core.syncer.run_discovery import reporting
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.errors import ProtocolError
@@ -129,7 +127,7 @@ class FirstUpload:
         await self._payloads.store(sealed)
         self.stored.add(sealed.ref.key)
 
-    async def lead(self, seal: Callable[[int], Awaitable[Sealed]]) -> None:
+    async def lead(self, seal: Seal) -> None:
         """As the creator, get all payloads stored, unless another node creates the run first."""
         await self.clear()
         await self.list()
@@ -162,44 +160,24 @@ class FirstUpload:
         await self._exchange.delete(await self._exchange.keys(UPLOADS))
 
 
-class SharedUpload(InitialUpload):
-    """The creator's upload, with progress reports. Others help with a large model."""
+def shared_upload(
+    exchange: Exchange,
+    payloads: PayloadCache,
+    draft: Draft,
+    settings: Settings,
+    clock: Clock,
+    emit: Callback,
+) -> InitialUpload:
+    """Return the creator's upload. It reports progress, and other nodes help with a large model."""
+    largest = max(buffer.nbytes for buffer in draft.buffers)
 
-    def __init__(
-        self,
-        exchange: Exchange,
-        payloads: PayloadCache,
-        draft: Draft,
-        settings: Settings,
-        clock: Clock,
-        emit: Callback,
-    ) -> None:
-        super().__init__(exchange, payloads, draft)
-        largest = max(buffer.nbytes for buffer in draft.buffers)
-        self._is_shared = settings.byte_scale * largest >= CHECKED_BYTES
-        self._part_in = partial(
-            FirstUpload, exchange, payloads, clock=clock, poll=settings.poll_interval, emit=emit
-        )
-
-    @override
-    async def _seal(self, index: int) -> Sealed:
-        sealed = await super()._seal(index)
-        if self._is_shared and sealed.stored is not sealed.buffer:  # or large copies would pile up
-            del self._sealed[index]
-        return sealed
-
-    @override
-    async def _upload(self, refs: tuple[Ref, ...]) -> None:
-        upload = self._part_in(refs)
-        with upload.reporting():
-            if self._is_shared:
-                await upload.lead(self._seal)
+    async def upload(refs: tuple[Ref, ...], seal: Seal) -> None:
+        own_part = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, emit)
+        with own_part.reporting():
+            if settings.byte_scale * largest < CHECKED_BYTES:
+                await upload_in_turn(own_part.upload, refs, seal)
             else:
-                for index in range(len(refs)):
-                    await upload.upload(await self._seal(index))
+                await own_part.lead(seal)
+                await own_part.clear()
 
-    @override
-    async def _tidy(self, stored: Manifest) -> None:
-        if self._is_shared:
-            await self._part_in(()).clear()
-        await super()._tidy(stored)
+    return InitialUpload(exchange, payloads, draft, upload)
