@@ -72,7 +72,8 @@ _RunId = Annotated[str, or_default(any_text, "")]
 class Record:
     """The base class of records, which converts them to and from their JSON in the mailbox."""
 
-    _most_bytes = SMALL_LIMIT
+    most_bytes = SMALL_LIMIT
+    """``from_bytes`` refuses a record that has more bytes than this."""
 
     def to_bytes(self) -> bytes:
         """Canonical JSON."""
@@ -83,7 +84,7 @@ class Record:
         """Decode untrusted bytes. Raises only ``ProtocolError``, which names what is wrong."""
         kind = next(base for base in cls.__mro__ if Record in base.__bases__)
         what = kind.__name__.removesuffix("Record").lower()
-        return cls.from_members(parse(data, what, cls._most_bytes), what)
+        return cls.from_members(parse(data, what, cls.most_bytes), what)
 
     @classmethod
     def from_members(cls, members: object, what: str) -> Self:
@@ -162,7 +163,7 @@ _spec = instance(TensorSpec, {"name": tensor_name, "dtype": _dtype, "shape": _sh
 class Manifest(Record):
     """The record that defines a run: its tensors, fragments, options and initial weights."""
 
-    _most_bytes = MANIFEST_LIMIT
+    most_bytes = MANIFEST_LIMIT
     schema: Annotated[Schema, sequence(_spec)]
     """The tensors in the payloads."""
     plan: Annotated[tuple[tuple[str, ...], ...], sequence(sequence(tensor_name))]
@@ -342,7 +343,7 @@ class RoundRecord(Record):
     It is created once, and never deleted.
     """
 
-    _most_bytes = ROUND_LIMIT
+    most_bytes = ROUND_LIMIT
     round: _Round
     step: Count
     """Global step at which the round was due."""

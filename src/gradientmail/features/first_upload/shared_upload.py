@@ -38,7 +38,7 @@ class Wanted(Record):
     Other nodes that hold the same weights use it to help with the upload.
     """
 
-    _most_bytes = MANIFEST_LIMIT
+    most_bytes = MANIFEST_LIMIT
     init: Annotated[tuple[Ref, ...], sequence(annotated(Ref))]
 
 
