@@ -2,20 +2,22 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest.mock import patch
 
 import numpy as np
 
-from gradientmail.algorithm.merging import rules
+from gradientmail.algorithm import merge_rules
 from gradientmail.algorithm.merging.spectral import flatten
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.numpy.host import Host
 from gradientmail.arithmetic.stored import Stored
 from gradientmail.backend import NumpyBackend
 from gradientmail.core.exchange.sealing import PayloadBuffer
+from gradientmail.core.syncer import memory, run_creation, waits
+from gradientmail.features.first_upload import shared_upload
 
 ARITHMETIC = {"read": 0.45, "write": 0.15, "decode_f4": 0.45, "encode_f4": 0.65}
 """Nanoseconds an element on one thread of an EPYC, with fused kernels, for reading and writing a
@@ -38,9 +40,21 @@ def ignore(_: object) -> None:
     """A callback that does nothing."""
 
 
+@contextmanager
+def scaled_sizes(scale: float) -> Generator[None]:
+    """Until the exit, nodes judge each payload as if it had ``scale`` times as many bytes."""
+    with (
+        patch.object(waits, "SLOWEST_UPLOAD", waits.SLOWEST_UPLOAD / scale),
+        patch.object(run_creation, "SLOWEST_UPLOAD", run_creation.SLOWEST_UPLOAD / scale),
+        patch.object(memory, "HELD_BYTES", memory.HELD_BYTES / scale),
+        patch.object(shared_upload, "CHECKED_BYTES", shared_upload.CHECKED_BYTES / scale),
+    ):
+        yield
+
+
 def timed_spectra() -> AbstractContextManager[object]:
     """Until the exit, flattening a spectrum takes time too."""
-    return patch.object(rules, "flatten", _flatten)
+    return patch.object(merge_rules, "flatten", _flatten)
 
 
 def _flatten(device: Device, tensor: Stored, shape: tuple[int, ...], bound: float) -> None:

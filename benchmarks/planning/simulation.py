@@ -28,7 +28,7 @@ from gradientmail.node.records import ExtendedRound
 from gradientmail.node.settings import ExtendedSettings
 from planning.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from planning.host import DISK_MBIT, ROUND_TRIPS, HostLink
-from planning.scaling import SlowHost, ignore, timed_spectra
+from planning.scaling import SlowHost, ignore, scaled_sizes, timed_spectra
 from planning.shapes import as_deep_model, largest_share
 
 MBIT = 125e3
@@ -131,7 +131,7 @@ class Simulation:
 
         Bits are those of the busiest node while it trains, per parameter and period.
         """
-        with timed_spectra():
+        with timed_spectra(), scaled_sizes(self.scale):
             loss, seconds = run_virtual(self._main)
         fleet = self.fleet
         fragments = self.options.fragments
@@ -222,7 +222,6 @@ class Simulation:
             lease_every=BEAT_SECONDS,
             quick_poll=QUICK_POLL,
             is_billed=True,
-            byte_scale=self.scale,
         )
         merger = DedicatedAggregator(link, settings, host, executors, self._listen)
         try:
@@ -312,7 +311,6 @@ class Simulation:
             quick_poll=QUICK_POLL,
             is_billed=index != fleet.host,
             is_remote=index != fleet.host,
-            byte_scale=self.scale,
         )
         node = SimulatedNode(link, settings, self.options, training, seed)
         node.backend = host

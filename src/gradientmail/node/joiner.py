@@ -143,8 +143,11 @@ class JobJoiner:
             per_minute=settings.max_requests_per_minute,
             find_quota=self._description.find_quota,
         )
-        self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
-        self._guard = AttemptGuard(self._paced)
+        self._paced = None
+        """None if nothing limits the requests: a folder or memory never throttles them."""
+        if settings.max_requests_per_minute or not self._description.is_local:
+            self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
+        self._guard = AttemptGuard(self._paced or self._outages)
         self.gate = Gate(self._guard)
         self._steps = Joiner(
             store,
@@ -446,6 +449,8 @@ class JobJoiner:
             cloud=self._description.provider() if self._settings.is_billed else "",
             job=self._shared_state.job,
         )
+        if self._paced is None:
+            return Listeners(self._emit, observe)
         least_poll = partial(
             self._paced.least_poll,
             fragments=len(run.fragments),
@@ -480,6 +485,9 @@ class JobJoiner:
         plugins = training_plugins(
             context, self._settings, shared_state, evaluations, self.connection.began_at
         )
+        if self._paced is not None:
+            listeners = (*plugins.on_snapshot, shared_state.requests.note_snapshot)
+            plugins = replace(plugins, on_snapshot=listeners)
         self._outages.total = run.algorithm.total_samples
         self._outages.is_training = True
         syncer = await self._steps.start_training(context, parameters, plugins)

@@ -52,7 +52,7 @@ def aggregator_plugins(
             is_billed=bool(settings.is_billed),
             least_round=lambda: shared_state.requests.least_round,
         ),
-        succession=partial(succession, traffic=run.traffic),
+        resignation=partial(succession, traffic=run.traffic),
     )
     return _with_storage(plugins, context, shared_state)
 
@@ -101,12 +101,7 @@ def training_plugins(
         plugins,
         tasks=(evaluations.start,),
         relays=(JobRelay(context, shared_state.job).relay,),
-        on_snapshot=(
-            *plugins.on_snapshot,
-            speeds.note_snapshot,
-            times.note_snapshot,
-            shared_state.requests.note_snapshot,
-        ),
+        on_snapshot=(*plugins.on_snapshot, speeds.note_snapshot, times.note_snapshot),
         before_upload=(evaluations.before_upload,),
         snapshot_fields=(
             speeds.snapshot_fields,

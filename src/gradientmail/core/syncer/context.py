@@ -63,9 +63,8 @@ class Context:
 
     def deltas_in_memory(self, fragment: Fragment) -> tuple[int, int]:
         """Return how many of the fragment's deltas fit in RAM, and how many to download at once."""
-        scale = self.settings.byte_scale
         fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
-        return deltas_in_memory(scale * fragment.delta.nbytes, scale * fp32_bytes)
+        return deltas_in_memory(fragment.delta.nbytes, fp32_bytes)
 
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record, from memory if it is recent; None if it is unreadable."""

@@ -34,7 +34,6 @@ class Measurements:
         """The bytes that commits upload, for each byte of one node's deltas."""
         self._poller = poller
         self._slow_poll = settings.poll_interval
-        self._byte_scale = settings.byte_scale
         self._commit_log = poller.commit_log
         self._roster = poller.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
@@ -64,7 +63,6 @@ class Measurements:
             delta_bytes=nbytes,
             commit_bytes=nbytes * self._commit_ratio,
             learners=len(self._roster.present),
-            byte_scale=self._byte_scale,
         )
 
     @property

@@ -22,7 +22,9 @@ from gradientmail.core.syncer.tasks import Tasks
 type SnapshotFields = Callable[[float | None], Fields]
 type ParticipantFields = Callable[[Collector, SnapshotRecord], Fields]
 type RoundFields = Callable[[Collector], Fields]
-type Successor = Callable[[RoundRecord, Collector], str | None]
+type HandOver = Callable[[], Awaitable[str | None]]
+"""Claims the next round for another node. Returns that node, or None if the claim was taken."""
+type Resign = Callable[[RoundRecord, Collector], HandOver | None]
 type Cleanup = Callable[[Retention, Collection[SnapshotRecord] | None], Awaitable[None]]
 
 
@@ -68,8 +70,8 @@ class Plugins:
     # The parts that a feature may replace
     update_rule: Callable[[Collector], UpdateRule] = UpdateRule
     pacing: Callable[[Context, RoundClaim], Pacing] = Pacing
-    succession: Callable[[Context, RoundClaim], Successor] = lambda *_: lambda *_: None
-    """Its result names, after each commit, another node that should be the aggregator, or None."""
+    resignation: Callable[[Context, RoundClaim], Resign] = lambda *_: lambda *_: None
+    """Its result is called after each commit, and returns a ``HandOver`` to end the node's term."""
     delta_sender: DeltaSender = field(default_factory=DeltaSender)
     store_step: Callable[[Context, int, ComputedStep], Awaitable[StoredStep]] = store_step
     """Uploads all that must be in the mailbox before the record of the given round."""

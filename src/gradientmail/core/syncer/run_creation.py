@@ -72,9 +72,7 @@ class CreatorWatch:
         self._clock = clock
         self._settings = settings
         self._emit = emit
-        self._max_wait = max(
-            STALLED_POLLS * settings.poll_interval, settings.byte_scale * largest / SLOWEST_UPLOAD
-        )
+        self._max_wait = max(STALLED_POLLS * settings.poll_interval, largest / SLOWEST_UPLOAD)
         self._polls = itertools.count(1)
 
     async def wait[T](

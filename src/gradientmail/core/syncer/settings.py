@@ -35,11 +35,6 @@ class Settings:
     """The backend that computes the rounds, if the user has chosen one."""
     processes: tuple[str, ...] = ()
     """The ``process_tag`` of each of the node's ranks."""
-    byte_scale: float = 1.0
-    """The factor on payload sizes when a small model simulates a large one.
-
-    It applies wherever the node compares a payload's size with a constant.
-    """
 
     @property
     def shortest_poll(self) -> float:

@@ -70,10 +70,9 @@ def transfer(
     delta_bytes: int,
     commit_bytes: float,
     learners: int,
-    byte_scale: float = 1.0,
 ) -> float:
     """The time for a commit and every learner's delta, on a link where a delta takes ``upload``."""
-    per_byte = byte_scale / SLOWEST_UPLOAD if upload is None else upload / delta_bytes
+    per_byte = 1 / SLOWEST_UPLOAD if upload is None else upload / delta_bytes
     return per_byte * (commit_bytes + learners * delta_bytes)
 
 

@@ -174,7 +174,7 @@ def shared_upload(
     async def upload(refs: tuple[Ref, ...], seal: Seal) -> None:
         own_part = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, emit)
         with own_part.reporting():
-            if settings.byte_scale * largest < CHECKED_BYTES:
+            if largest < CHECKED_BYTES:
                 await upload_in_turn(own_part.upload, refs, seal)
             else:
                 await own_part.lead(seal)

@@ -3,17 +3,19 @@
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import override
 
 from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange import node_ids
-from gradientmail.core.exchange.records import Fields
+from gradientmail.core.exchange.records import Fields, RoundRecord
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
 from gradientmail.core.syncer.aggregation.pacing import Pacing, RoundTiming
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Successor
+from gradientmail.core.syncer.plugins import HandOver, Resign
+from gradientmail.events import HandedOver
 from gradientmail.features.job.fields import JobManifest, JobRound
 from gradientmail.features.timing.controller import PeriodController
 from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
@@ -115,7 +117,7 @@ class MeasuredPacing(Pacing):
         return RoundTiming(chosen.step, chosen.step_seconds, fields)
 
 
-def succession(context: Context, claim: RoundClaim, *, traffic: Traffic) -> Successor:
+def succession(context: Context, claim: RoundClaim, *, traffic: Traffic) -> Resign:
     """Return the function that chooses the successor of an aggregator that begins at ``claim``."""
     latest = TimedRound.of_optional(context.poller.commit_log.latest)
     choice = Succession(
@@ -126,9 +128,18 @@ def succession(context: Context, claim: RoundClaim, *, traffic: Traffic) -> Succ
         predecessor=latest.merger if latest and claim.attempt == 1 else "",
         is_remote=context.settings.is_remote,
     )
-    return lambda record, collector: choice.choose(
-        TimedRound.of(record), _reports(collector), own_capacity(context)
-    )
+
+    async def hand_over(round_number: int, successor: str) -> str | None:
+        if not await context.exchange.claim(round_number, 1, successor):
+            return None
+        context.emit(HandedOver(round=round_number, successor=successor))
+        return successor
+
+    def resign(record: RoundRecord, collector: Collector) -> HandOver | None:
+        successor = choice.choose(TimedRound.of(record), _reports(collector), own_capacity(context))
+        return None if successor is None else partial(hand_over, record.round + 1, successor)
+
+    return resign
 
 
 def _reports(collector: Collector) -> dict[str, TimedSnapshot]:

@@ -16,7 +16,7 @@ from gradientmail.core.syncer.aggregation.pipeline import Pipeline
 from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.core.syncer.aggregation.round_record import CollectedRound
 from gradientmail.core.syncer.context import Context
-from gradientmail.core.syncer.plugins import Plugins
+from gradientmail.core.syncer.plugins import HandOver, Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.round import Commit, RoundParts
 from gradientmail.utils.clock import Flag
@@ -48,7 +48,7 @@ class AggregatorTerm:
         self._parts = parts
         self.claim = claim
         pacing = parts.plugins.pacing(context, claim)
-        self._successor = parts.plugins.succession(context, claim)
+        self._choose_hand_over = parts.plugins.resignation(context, claim)
         waiter = SnapshotWaiter(
             context,
             expected=pacing.expected,
@@ -63,8 +63,8 @@ class AggregatorTerm:
             parts.plugins,
         )
         self._pipeline = Pipeline(context, round_parts)
-        self._handover: tuple[str, CollectedRound] | None = None
-        """The successor, and the term's last round."""
+        self._handover: tuple[HandOver, CollectedRound] | None = None
+        """Once this node has resigned, how it passes the role on, and the term's last round."""
 
     @property
     def lasts(self) -> bool:
@@ -94,10 +94,10 @@ class AggregatorTerm:
         """Claim the next round and collect garbage, unless another node should take over."""
         parts = self._parts
         record, theta, collected = commit
-        successor = self._successor(record, collected.collector)
-        if successor is not None:
+        hand_over = self._choose_hand_over(record, collected.collector)
+        if hand_over is not None:
             _resign(parts.plugins)
-            self._handover = successor, collected
+            self._handover = hand_over, collected
             return
         for note_commit in parts.plugins.after_commit:
             note_commit(record, theta)
@@ -107,10 +107,11 @@ class AggregatorTerm:
         await parts.cleaner.begin(collected)
 
     async def hand_over(self) -> None:
-        """After the term, claim the next round for the successor, if there is one."""
+        """After the term, pass the role on if this node has resigned it."""
         if self._handover is not None:
-            successor, collected = self._handover
-            await self._parts.election.claim_next(self.claim.round + 1, successor)
+            hand_over, collected = self._handover
+            if claimant := await hand_over():
+                self._parts.election.expect(claimant)
             await self._parts.cleaner.begin(collected)
 
 

@@ -1,10 +1,9 @@
 """The election of a round's aggregator: the node that merges and commits (closes) it.
 
 The holder of the newest claim closes the round. An aggregator that commits a round claims the next
-one at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
-record, and read the claims only if it is late, or they know of no live aggregator. A node takes
-over if the claimant's lease is gone or stale, or if no record has appeared within the takeover
-timeout, measured on its own clock.
+one at once, so it keeps the role. The other nodes wait for the round's record, and read the claims
+only if it is late, or they know of no live aggregator. A node takes over if the claimant's lease is
+gone or stale, or if no record has appeared within the takeover timeout, measured on its own clock.
 
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
@@ -13,11 +12,10 @@ from enum import Enum
 from typing import NamedTuple
 
 from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.node_ids import is_merger
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.measurements import Measurements
 from gradientmail.core.syncer.polling.run_poller import RunPoller
-from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
+from gradientmail.events import Callback, RoundClaimed, TookOver
 from gradientmail.utils.clock import Clock, Flag, wait_any, wait_or_sleep
 
 type StoredClaim = tuple[int, str | None]
@@ -35,7 +33,7 @@ class ElectionFacts(NamedTuple):
     """The inputs of ``decide``: what a node knows about who is an open round's aggregator."""
 
     stands_by: bool
-    """Whether this node was taken out, or the run is over."""
+    """Whether the run has ended for this node."""
     has_read_claims: bool
     holds_claim: bool
     is_vacant: bool
@@ -61,7 +59,7 @@ class Turn(Enum):
 
 
 def decide(facts: ElectionFacts) -> Turn:
-    """A node claims a round only after it has read the claims, and has a reason."""
+    """Return what the node must do now. It claims a round only after it has read the claims."""
     if facts.stands_by:
         return Turn.STAND_BY
     if facts.holds_claim:
@@ -101,37 +99,34 @@ class Election:
         self._loses_momentum = loses_momentum
         """Whether a takeover resets the momentum. Its timer then runs only while the round has a
         snapshot, so that a pause in training does not trigger it."""
-        self._fresh = True
-        """Whether this node has just joined and has not read any claims yet."""
+        self._has_just_joined = True
+        """Whether this node has not read any claims yet."""
         self._aggregator: str | None = None
         """The learner that this node expects to close rounds; None while unknown."""
 
-    async def claim_next(self, round_number: int, successor: str | None = None) -> bool:
-        """Claim the round after this node's own commit, for itself or for a ``successor``.
-
-        Returns whether this node closes that round.
-        """
-        own = self._learner
-        if not await self._exchange.claim(round_number, 1, successor or own):
+    async def claim_next(self, round_number: int) -> bool:
+        """Claim the round after this node's own commit. Return whether this node must close it."""
+        if not await self._exchange.claim(round_number, 1, self._learner):
             return False
-        self._aggregator = successor or own
-        if successor is None:
-            self._emit(RoundClaimed(round=round_number, claim=1))
-        else:
-            self._emit(HandedOver(round=round_number, successor=successor))
-        return successor is None
+        self._aggregator = self._learner
+        self._emit(RoundClaimed(round=round_number, claim=1))
+        return True
+
+    def expect(self, aggregator: str) -> None:
+        """Expect that node to close the next rounds, without reading the claims."""
+        self._aggregator = aggregator
 
     async def wait(self, round_number: int) -> int | None:
-        """Wait for this node's turn to close the round; return the number of its claim.
+        """Wait until this node must close the round, and return the attempt of its claim.
 
-        Returns None if another node commits the round meanwhile, or this one is leaving or out.
+        Returns None if another node commits the round meanwhile, or this one leaves or stands by.
         """
         began = self._clock.now()
         # In two cases this node reads the claims at once, and claims the round if nobody has: it
-        # has just joined, or it closed the last round and failed to claim this one.
-        fresh = self._fresh or self._aggregator == self._learner
-        has_read_claims = fresh
-        self._fresh = False
+        # has just joined, or it closed the last round and has not claimed this one.
+        may_be_vacant = self._has_just_joined or self._aggregator == self._learner
+        has_read_claims = may_be_vacant
+        self._has_just_joined = False
         claim = await self._exchange.last_claim(round_number) if has_read_claims else None
         while self._poller.next_round == round_number and not self._stopping.is_set():
             changed = self._poller.changed.next
@@ -140,7 +135,7 @@ class Election:
                 stands_by=self._poller.stands_by,
                 has_read_claims=has_read_claims,
                 holds_claim=claim is not None and aggregator == self._learner,
-                is_vacant=fresh and claim is None,
+                is_vacant=may_be_vacant and claim is None,
                 aggregator_lives=self._poller.roster.lives(aggregator),
                 waited=self._clock.now() - began,
                 timeout=self._timeout(),
@@ -161,24 +156,27 @@ class Election:
                     claim = newest
                     began = self._clock.now()
                     continue
-            pause = self._poller.poll if self._has_doubts() else self._poller.until_late
+            pause = self._poller.poll if self._should_read_claims() else self._poller.until_late
             if claim is not None:  # no need to poll: the poller signals a lost lease
                 pause = max(pause, began + self._timeout() - self._clock.now())
             is_idle = self._loses_momentum and not self._poller.snapshots.of(round_number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
             if is_idle:
                 began = self._clock.now()
-            if self._poller.next_round == round_number and claim is None and self._has_doubts():
+            if (
+                self._poller.next_round == round_number
+                and claim is None
+                and self._should_read_claims()
+            ):
                 claim = await self._exchange.last_claim(round_number)
                 has_read_claims = True
         return None
 
-    def _has_doubts(self) -> bool:
-        """Whether the role may have changed hands. A dedicated aggregator always expects it."""
+    def _should_read_claims(self) -> bool:
+        """Whether the role may have changed hands. A node that does not train always expects it."""
+        roster = self._poller.roster
         is_late = self._clock.now() >= self._poller.late_at
-        return (
-            is_late or is_merger(self._learner) or not self._poller.roster.lives(self._aggregator)
-        )
+        return is_late or not roster.trains or not roster.lives(self._aggregator)
 
     def _timeout(self) -> float:
         return waits.takeover(self._measurements.slowest())

@@ -30,7 +30,9 @@ class Roster:
         self.book = LeaseBook(lease_timeout)
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
-        self.live = frozenset[str]() if node_ids.is_merger(learner) else self._holders
+        self.trains = not node_ids.is_merger(learner)
+        """Whether this node uploads snapshots, rather than only merging those of others."""
+        self.live = self._holders if self.trains else frozenset[str]()
         """The learners whose leases have not timed out, without dedicated aggregators (mergers)."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from statistics import fmean, median_low
 from typing import Literal
 
-from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
@@ -171,7 +171,7 @@ class RunPoller:
         if self._sought.get(seeker) != round_number:
             self._sought[seeker] = round_number
             self._snapshots_listed_at = self._clock.now()
-            if round_number is not None and node_ids.is_merger(self._settings.learner):
+            if round_number is not None and not self.roster.trains:
                 self.agenda.await_snapshots(round_number, self._clock.now())
             self._poke.set()
 
