@@ -304,7 +304,7 @@ class Joiner:
         self.connection.has_joined = True
         syncer = make_syncer()
         if isinstance(self._store, Cautious):
-            syncer.advise(partial(syncer.tell_cautions, self._store))
+            syncer.start_check(partial(syncer.report_cautions, self._store))
         return syncer
 
     def buffer_maker(self) -> Callable[[Fragment], SnapshotBuffer]:

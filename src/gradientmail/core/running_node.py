@@ -38,10 +38,13 @@ class Executors:
     clock: Clock = field(default_factory=MonotonicClock)
     random: Random = field(default_factory=Random)
     offload: Offload = THREADED
+    """Runs tensor computations, off the event loop."""
     hashing: Offload = THREADED
+    """Hashes and compresses payloads, off the event loop."""
     call: Callable[[Coroutine[Any, Any, Any], float | None], Awaitable[Any]] = asyncio.wait_for
     """Runs a coroutine on the node's event loop, with a timeout in seconds."""
     has_disk: bool = True
+    """Whether the node may keep payloads in files. A simulated one may not."""
 
 
 @final

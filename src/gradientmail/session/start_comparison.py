@@ -61,7 +61,7 @@ class StartComparison:
                 self._short = own if len(finite) == FEW_LOSSES else None
             self._warn(await compare(syncer.exchange, own, counts))
 
-        self._thread.notify(partial(syncer.advise, work))
+        self._thread.notify(partial(syncer.start_check, work))
 
     async def close(self) -> None:
         """At the end of a short job, look for a node that has described its start later."""

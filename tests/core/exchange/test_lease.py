@@ -310,7 +310,7 @@ def test_beats_that_may_not_be_deleted_hold_up_no_renewal_and_no_restart() -> No
         await again.acquire()
         for _ in range(3):
             beats.append(again.beat)
-            told.append(str(again.untidy))
+            told.append(str(again.deletion_error))
             assert await again.renew()
         with pytest.raises(PermissionError, match="deletes are denied"):
             await again.release()

@@ -60,7 +60,7 @@ class Exchange:
         self.run_id = ""
         """The manifest's ``run_id``. Once it is set, ``round`` refuses other runs' records."""
         self.fragments = 0
-        """The run's fragments. Once they are set, ``round`` refuses a record out of its place."""
+        """The number of fragments. Once it is set, ``round`` checks that a record fits its key."""
 
     async def manifest(self) -> Manifest | None:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
@@ -104,7 +104,7 @@ class Exchange:
             return None
 
     async def damage_of(self, number: int) -> str:
-        """Why a round's record cannot be read, with advice; empty if it is sound or not due yet."""
+        """Return why a round's record is lost or damaged, with advice; empty if it is neither."""
         newest = -1
         # List first: a live run may commit the round at any moment. Only a warning depends on it.
         with suppress(MailboxRefused, OSError):
@@ -230,10 +230,10 @@ class Exchange:
             newest = (attempt, _learner_of(data))
             attempt += 1
 
-    # Removal
+    # Any objects
 
     async def keys(self, prefix: str, since: int = 0) -> Sequence[str]:
-        """All keys under ``prefix``. If it is cut by round, ``since`` is the first round listed."""
+        """List the keys under ``prefix``. If rounds follow it, skip the rounds before ``since``."""
         return await self.mailbox.list(prefix, after=layout.before_round(prefix, since))
 
     async def delete(self, keys: Iterable[str]) -> None:

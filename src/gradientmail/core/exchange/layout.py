@@ -81,7 +81,7 @@ def _three_digits(number: int, what: str, first: int) -> str:
 
 
 def blob_name(sha256: str, ext: str) -> str:
-    """The last part of a payload's key."""
+    """Return the file name in a payload's key: its hash and its extension."""
     if not is_sha256(sha256):
         raise ValueError(f"sha256 {sha256!r} is not 64 lowercase hexadecimal digits")
     if ext not in (RAW_EXT, ZSTD_EXT):
@@ -90,7 +90,7 @@ def blob_name(sha256: str, ext: str) -> str:
 
 
 def before_round(prefix: str, round_number: int) -> str:
-    """A listing's ``after`` that skips all earlier rounds, if ``prefix`` is cut by round."""
+    """Return a listing's ``after`` that skips earlier rounds, for keys of ``prefix`` + a round."""
     return prefix + ten_digits(round_number, "round") if round_number > 0 else ""
 
 
@@ -218,13 +218,13 @@ def parse_blob_key(key: str) -> BlobKey | None:
 
 
 def newest_commit(keys: Iterable[str]) -> int:
-    """The last round with a commit's payload among ``keys``, or −1. All earlier ones closed."""
+    """The last round with a commit's payload among ``keys``, or −1. Earlier ones are committed."""
     blobs = filter(None, map(parse_blob_key, keys))
     return max((blob.index for blob in blobs if blob.kind == "round"), default=-1)
 
 
 def is_key(key: str) -> bool:
-    """Whether ``key`` is one of these."""
+    """Whether ``key`` names an object of the published design, rather than a feature's."""
     parsers = (
         parse_round_key,
         parse_blob_key,

@@ -102,9 +102,10 @@ class Lease:
         """The number in the cleanup's note at the last check for a rival."""
         self._released = False
         self._replaced = False
-        self.untidy: Exception | None = None
+        self.deletion_error: Exception | None = None
         """The error of the last deletion of beats, if it failed. Renewals continue regardless."""
         self.beat = 0
+        """The number of this process's newest heartbeat; 0 before its first."""
         self.had_vanished = False
         """Whether the last renewal found this process's previous beat gone."""
 
@@ -256,8 +257,8 @@ class Lease:
                 await self._remove_own()
                 await asyncio.wait([self._first_put], timeout=LOOK_AGAIN_SECONDS)
             await self._remove_own()
-            if self.untidy is not None:
-                raise self.untidy
+            if self.deletion_error is not None:
+                raise self.deletion_error
 
     async def _remove_own(self) -> None:
         numbers = self._own_numbers(await self._mailbox.list(layout.beats_prefix(self._learner)))
@@ -329,12 +330,12 @@ class Lease:
 
     async def _remove(self, numbers: Iterable[int]) -> None:
         keys = [layout.beat_key(self._learner, number) for number in numbers]
-        self.untidy = None
+        self.deletion_error = None
         try:
             if keys:
                 await self._mailbox.delete(keys)
         except Exception as error:
-            self.untidy = error
+            self.deletion_error = error
 
 
 def _swept_numbers(keys: Iterable[str]) -> list[int]:

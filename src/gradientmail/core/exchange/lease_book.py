@@ -65,7 +65,7 @@ class LeaseBook:
             self._seen[learner] = seen
 
     def overdue(self) -> dict[str, int]:
-        """By node, the newest heartbeat of each lease that waits for ``allow``."""
+        """Return each overdue lease's node and newest heartbeat. The caller must ``allow`` it."""
         return {
             learner: seen.beat
             for learner, seen in self._seen.items()

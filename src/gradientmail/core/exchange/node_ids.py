@@ -44,7 +44,7 @@ def learner_id_of(name: str | int) -> str:
 
 
 def merger_id() -> str:
-    """An id for a node that only merges rounds. The id tells others so, without a request."""
+    """Return a new id for a node that merges rounds but does not train, as its prefix shows."""
     return f"{_MERGER}{_random_digits()}"
 
 
@@ -62,7 +62,7 @@ def default_learner_id() -> str:
 
 
 def are_unnamed_on_one_host(one: str, other: str) -> bool:
-    """Whether both are a ``default_learner_id`` of one host, and so may be starts of one node."""
+    """Whether both ids are default ones of one host, so that one node may have had both."""
     first, second = (re.fullmatch(r"(.+)-[0-9a-f]{8}-\d+", each) for each in (one, other))
     return bool(first and second and first[1] == second[1])
 

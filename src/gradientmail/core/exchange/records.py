@@ -76,7 +76,7 @@ class Record:
     """``from_bytes`` refuses a record that has more bytes than this."""
 
     def to_bytes(self) -> bytes:
-        """Canonical JSON."""
+        """Encode the record as canonical JSON, so that equal records have equal bytes."""
         return canonical(self)
 
     @classmethod
@@ -234,7 +234,7 @@ class Beat(Record):
     since: WallTime = None
     """When this process joined, for ``gradientmail status``; None if unknown."""
     processes: Annotated[tuple[str, ...] | None, or_default(sequence(nonempty_text), None)] = None
-    """The ``process_tag`` of each rank, by which a queue in a child process finds its node."""
+    """Identifies each of the node's processes, so that their child processes find the node."""
     timeout: WallTime = None
     """The node's ``lease_timeout``, for a queue in a child process."""
 
@@ -265,11 +265,12 @@ class SnapshotRecord(Record):
     base_version: _AnyInteger
     """Committed version of the fragment that the pseudo-gradient starts from."""
     rounds_seen: Annotated[int, integer(-1, layout.MAX_ROUND)]
-    """Newest round that the node had aligned with, −1 for none."""
+    """The newest round whose commit the node had loaded; −1 for none."""
     step_seconds: _Seconds
     """Mean seconds per optimizer step; None if the node has not measured one."""
     schema_digest: Annotated[str, any_text]
     final: Annotated[bool, boolean]
+    """Whether the node sent it ahead of schedule, because no more steps follow."""
     payload: _Ref
     run: _RunId = ""
     """The manifest's ``run_id``; empty if the published implementation wrote the record."""
@@ -280,7 +281,7 @@ class SnapshotRecord(Record):
 
     @property
     def key(self) -> str:
-        """Where this record belongs."""
+        """The key under which this record is stored."""
         return layout.snapshot_key(self.round, self.learner)
 
     @property
@@ -302,7 +303,7 @@ class Participant(Record):
     tokens: Count
     weight: Annotated[float, number]
     final: Annotated[bool, boolean] = field(default=False, kw_only=True)
-    """As in the node's snapshot."""
+    """Whether the node's snapshot was ``final``: no more steps followed it."""
 
     @property
     def merged_share(self) -> float:
@@ -311,7 +312,7 @@ class Participant(Record):
 
     @property
     def merged_steps(self) -> int:
-        """The steps that have reached the commit."""
+        """The node's ``steps``, or 0 if the merge gave its pseudo-gradient no share."""
         return self.steps if self.merged_share else 0
 
 
@@ -376,7 +377,7 @@ class RoundRecord(Record):
             _check_place(ref, "round", self.round)
 
     def part_of(self, learner: str) -> Participant | None:
-        """What the commit holds of ``learner``; None if it is not in it."""
+        """Return the node's entry in ``participants``; None if the round has not merged it."""
         return next((part for part in self.participants if part.learner == learner), None)
 
     @property
@@ -387,7 +388,7 @@ class RoundRecord(Record):
 
     @property
     def key(self) -> str:
-        """Where this record belongs."""
+        """The key under which this record is stored."""
         return layout.round_key(self.round)
 
     @property
@@ -396,7 +397,7 @@ class RoundRecord(Record):
         return None
 
     def refusal(self) -> ProtocolError | None:
-        """Return an error if this version must not continue the run after this round."""
+        """Return the error to raise if this release cannot continue the run from this record."""
         return None
 
 

@@ -91,15 +91,15 @@ class NodeConnection:
         self._renewal = Tasks(shared_state.fail)
         """Renews the lease. It outlasts ``tasks``."""
         self.tasks = Tasks(shared_state.fail)
-        """If one of these fails, the next ``step`` raises its error."""
+        """The node's background tasks. If one fails, the next ``step`` raises its error."""
         self.stop_closing = Flag()
-        """Set when the node leaves cleanly, or has lost its id or its run."""
+        """Set once this node must close no further round: it leaves, or has lost its id or run."""
         self.leaving = Flag()
         """Set when the node leaves cleanly."""
         self._poller: RunPoller | None = None
         """The node's view of its run; None until it holds the run's parameters."""
         self.has_joined = False
-        """Until this is set, the node may still turn to another run."""
+        """Whether the syncer has started. Until then, the node may still turn to another run."""
 
     def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
         """Wrap the mailbox, so that failing calls are retried."""
@@ -135,7 +135,7 @@ class NodeConnection:
             await self._poller.refresh_leases()
 
     async def give_up_lease(self) -> None:
-        """Delete the lease before leaving, while the tasks go on."""
+        """Delete the lease, so that no round waits for this node. Its other tasks go on."""
         await self._renewal.cancel()
         await self._lease.release()
         self._holds_lease = False
@@ -172,7 +172,7 @@ class NodeConnection:
             self._poller.observe_leases(keys)
 
     async def _after_renewal(self, is_held: bool) -> bool:
-        """Return whether this node still has its run and its id."""
+        """Return whether to go on renewing. If the run or the id is lost, stop the node."""
         learner = self._learner
         poller = self._poller
         is_doubted = (
@@ -197,15 +197,15 @@ class NodeConnection:
             "Stop this session, or give each session a unique learner_id (sessions in one process "
             "share the default id). Ranks that train one model together need group="
         )
-        self._fall_silent(error)
+        self._stop_writing(error)
         return False
 
     def _on_replaced(self) -> None:
-        """The run is gone. The next renewal of the lease cleans up."""
-        self._fall_silent(ProtocolError(REPLACED))
+        """Stop the node, whose run is gone, and start a renewal, which deletes its objects."""
+        self._stop_writing(ProtocolError(REPLACED))
         self.renewer.check()
 
-    def _fall_silent(self, error: Exception) -> None:
+    def _stop_writing(self, error: Exception) -> None:
         """Stop all writes, even if ``close`` is never called, and make ``step`` raise."""
         self.stop_closing.set()
         self.tasks.cancel_endless()

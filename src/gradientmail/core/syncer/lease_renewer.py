@@ -51,7 +51,7 @@ class LeaseRenewer:
                 self._failures.failed("lease", error)
                 continue
             pause = every
-            if self._lease.untidy is None:
+            if self._lease.deletion_error is None:
                 self._failures.worked("lease")
             else:  # the lease was renewed, but its old heartbeats could not be deleted
-                self._failures.failed("lease", self._lease.untidy)
+                self._failures.failed("lease", self._lease.deletion_error)

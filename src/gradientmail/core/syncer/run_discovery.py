@@ -26,7 +26,7 @@ REPORT_SECONDS = 30.0
 
 
 async def find_manifest(exchange: Exchange) -> Manifest | None:
-    """The manifest, or None without a run. Raises ``ProtocolError`` if a run has lost it."""
+    """Return the manifest, or None without a run. Raises ``ProtocolError`` if it is lost."""
     manifest = await exchange.manifest()
     if manifest is None and await _has_rounds(exchange):
         manifest = await exchange.manifest()  # it may have been created since the first read
@@ -112,7 +112,7 @@ def reporting(clock: Clock, report: Callable[[float], None]) -> Generator[None]:
 
 
 def newest_ref(run: Run, commit_log: CommitLog, fragment: int) -> Ref:
-    """The newest known parameters of a fragment."""
+    """Return the reference to a fragment's newest global weights that ``commit_log`` knows."""
     record = commit_log.newest(fragment)
     return run.manifest.init[fragment] if record is None else record.theta
 

@@ -21,7 +21,9 @@ class Settings:
     learner: str
     poll_interval: float = POLL
     lease_every: float = 60.0
+    """The time between this node's heartbeats."""
     lease_timeout: float = 120.0
+    """How long another node's lease lasts without a heartbeat, unless it renews less often."""
     compressed: bool = False
     quick_poll: float | None = None
     """The shorter poll interval for fast rounds; None if the user has set ``poll_interval``.
@@ -34,16 +36,16 @@ class Settings:
     backend: Backend | None = None
     """The backend that computes the rounds, if the user has chosen one."""
     processes: tuple[str, ...] = ()
-    """The ``process_tag`` of each of the node's ranks."""
+    """Identifies each of the node's processes on its machine, in the node's heartbeats."""
 
     @property
     def shortest_poll(self) -> float:
-        """The time between polls in quick rounds."""
+        """The least time between polls, which a node reaches if rounds are short."""
         if self.quick_poll is None:
             return self.poll_interval
         return max(self.quick_poll, REMOTE_POLL) if self.is_remote else self.quick_poll
 
     @property
     def steady_poll(self) -> float:
-        """The time between requests that do not follow the rounds, such as a barrier's."""
+        """The time between polls for anything but a round's objects, such as a barrier."""
         return self.poll_interval if self.is_remote else self.shortest_poll

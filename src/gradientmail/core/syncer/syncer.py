@@ -53,11 +53,11 @@ class Syncer:
 
         connection.tasks.start_endless(self.poller.run(context.failures))
         self.aggregator_ended = Flag()
-        """Kept instead of the aggregator's task, whose frames would hold buffers once cancelled."""
+        """Set once this node closes no more rounds. Keeping the task would keep its buffers."""
         closing = connection.tasks.start_finite(self.aggregator.run())
         closing.add_done_callback(lambda _: self.aggregator_ended.set())
 
-    def advise(self, work: Callable[[], Work]) -> None:
+    def start_check(self, work: Callable[[], Work]) -> None:
         """Start ``work`` that only produces warnings. It may fail; an exit waits only briefly."""
 
         async def optional() -> None:
@@ -66,8 +66,8 @@ class Syncer:
 
         self.connection.tasks.start_finite(optional(), CAUTIONS_SECONDS)
 
-    async def tell_cautions(self, mailbox: Cautious) -> None:
-        """Emit a warning for each thing that the store has to say about its setup."""
+    async def report_cautions(self, mailbox: Cautious) -> None:
+        """Emit a ``MailboxCaution`` for each problem that the store finds in its own setup."""
         for caution in await mailbox.cautions():
             event = MailboxCaution(
                 subject=caution.subject, detail=caution.detail, advice=caution.advice
@@ -75,7 +75,7 @@ class Syncer:
             self.context.emit(event)
 
     async def history(self, rounds: Iterable[int]) -> Mapping[int, RoundRecord]:
-        """The records that this node remembers, and the readable ones of ``rounds``, by round."""
+        """Return the recent round records and the readable ones of ``rounds``, by round."""
         known = dict(self.poller.commit_log.history)
         unknown = sorted(set(rounds) - known.keys())
         records = await asyncio.gather(*map(self.exchange.readable_round, unknown))
@@ -127,7 +127,10 @@ class TrainingSyncer(Syncer):
             start(connection.tasks)
 
     async def bring_newest(self) -> Exception | None:
-        """Post the newest commits. Return the error of what is unreadable."""
+        """Download the newest commits, and pass them to the training thread.
+
+        Returns the first error instead of raising it, so that the node can load all the rest.
+        """
         failed = await self.fetcher.bring_newest()
         try:
             for download in self._plugins.last_downloads:

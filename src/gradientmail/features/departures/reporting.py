@@ -59,7 +59,7 @@ class DepartureWriter:
     def take_place(self) -> None:
         """Begin to record that this node has joined, perhaps in place of one that has failed."""
         if self._takes_part:
-            self._syncer.advise(partial(self._record_join, self._syncer.poller.next_round))
+            self._syncer.start_check(partial(self._record_join, self._syncer.poller.next_round))
 
     async def _record_join(self, open_round: int) -> None:
         syncer = self._syncer
@@ -137,14 +137,14 @@ class DepartureReporter:
             self._emit(event)
             return
         if not self._waiting:  # the nodes that one listing misses share one lookup
-            self.syncer.advise(partial(self._explain, self.syncer))
+            self.syncer.start_check(partial(self._explain, self.syncer))
         self._waiting.append(event)
 
     def _record_term(self, syncer: Syncer, committed: int) -> None:
         if self._last_commit != committed - 1 and self._terms < MOST_TERMS:
             self._terms += 1
             entry = JournalKey(committed, 0, syncer.settings.learner, MERGES, syncer.token)
-            syncer.advise(partial(_write, syncer, entry))
+            syncer.start_check(partial(_write, syncer, entry))
         self._last_commit = committed
 
     def _record_loss(self, syncer: Syncer, learner: str) -> None:
@@ -157,7 +157,7 @@ class DepartureReporter:
                     entry = JournalKey(gone_from, number, learner, LOST, beat.token or "")
                     await _write(syncer, entry)
 
-        syncer.advise(record)
+        syncer.start_check(record)
 
     async def _explain(self, syncer: Syncer) -> None:
         events = self._waiting

@@ -38,12 +38,12 @@ class Agenda:
 
     @property
     def usual_snapshot_at(self) -> float:
-        """The earliest time of this node's next snapshot, if its gaps stay as they were."""
+        """The earliest time of this node's next snapshot, by the times between its last ones."""
         gaps = [later - earlier for earlier, later in pairwise(self._taken)]
         return self._taken[-1] + min(gaps) if gaps else -math.inf
 
     def took_snapshot(self, round_number: int, step: int, now: float) -> None:
-        """Note that the learner has copied a round's fragment."""
+        """Note that this node has taken its snapshot for a round, in its training ``step``."""
         if step != self._taken_in_step:
             self._taken.append(now)
         self._taken_in_step = step
@@ -54,7 +54,7 @@ class Agenda:
         self.snapshot_waits.setdefault(round_number, Wait(now, self._snapshot_lags))
 
     def asked_for_snapshots(self, round_number: int, asked: float, *, is_found: bool) -> None:
-        """Note the answer to a request. Once one snapshot has come, the rest is expected soon."""
+        """Note a request made at ``asked``. If it found a snapshot, the rest is expected soon."""
         wait = self.snapshot_waits.get(round_number)
         if wait is None:
             return
@@ -65,7 +65,7 @@ class Agenda:
             self.snapshot_waits[round_number] = rest
 
     def published(self, round_number: int, now: float, *, is_next: bool) -> None:
-        """Record that this node's snapshot is stored. ``is_next``: no earlier round is open."""
+        """Note that this node's snapshot is stored. If ``is_next``, no earlier round is open."""
         self._published.add(round_number)
         if is_next:
             self.record_wait = Wait(now, self._lags_after_snapshot)

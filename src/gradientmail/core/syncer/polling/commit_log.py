@@ -33,6 +33,7 @@ class CommitLog:
         self._fragments = fragments
         self._on_record = on_record
         self.next_round = 0
+        """The first round that is not committed, as far as this node knows."""
         self.history: dict[int, RoundRecord] = {}
         """Records by round. With P fragments, it holds the last P and up to 2P + 1 earlier ones."""
         self.blocked: ProtocolError | None = None
@@ -45,7 +46,7 @@ class CommitLog:
 
     @property
     def latest(self) -> RoundRecord | None:
-        """The newest record of all."""
+        """The record of the newest round; None before the run's first commit."""
         return self.history.get(self.next_round - 1)
 
     def advance(self, record: RoundRecord) -> None:
@@ -54,14 +55,14 @@ class CommitLog:
         self._take_in(record)
 
     def merges(self, learner: str) -> bool:
-        """Whether the newest record has a delta of this learner."""
+        """Whether the newest round has merged a snapshot of the node ``learner``."""
         return self.latest is not None and self.latest.part_of(learner) is not None
 
     async def read_next(self, *, published_by: str = "") -> bool:
         """Poll once for the next record, and return whether it exists. Catch up if more follow.
 
-        If the round was ``published_by`` a learner and has merged it, that learner is not behind,
-        and the request for a further record is saved.
+        ``published_by`` is this node's id if it has a snapshot in the round. If the commit holds
+        that, the node cannot be behind, which saves the request for a further record.
 
         Raises ``ProtocolError`` while an invalid object occupies the next record's key. If later
         rounds exist, that object is a damaged record, and this node skips it as soon as it can.

@@ -1,4 +1,4 @@
-"""``Lifespan``: when a run takes no more commits. By default it goes on while it has nodes."""
+"""``Lifespan``: tells a node when its run ends. A published run goes on while it has nodes."""
 
 from enum import Enum, auto
 

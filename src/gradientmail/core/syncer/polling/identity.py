@@ -59,7 +59,7 @@ class RunIdentity:
         return not self.is_lost
 
     def note_lost(self) -> None:
-        """Record that the run is gone, and stop the node."""
+        """Note that the mailbox no longer holds the run, and call ``on_replaced`` once."""
         if not self.is_lost:
             self.is_lost = True
             self._on_replaced()

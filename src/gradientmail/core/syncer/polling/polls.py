@@ -32,6 +32,7 @@ class CommitTimes:
     """When a node has seen the last commits, from which it predicts when the next one is late."""
 
     poll: float
+    """The poll interval."""
     since: float
     """The time of the last commit, or of joining."""
     lengths: tuple[float, ...] | None = None
@@ -58,7 +59,7 @@ class CommitTimes:
 
     @property
     def late_at(self) -> float:
-        """The time from which the next commit counts as late."""
+        """The time after which the next commit is later than usual."""
         return self.since + self.length + 2 * self.poll
 
 
@@ -123,7 +124,10 @@ def are_leases_due(
     slow_poll: float,
     lease_timeout: float,
 ) -> bool:
-    """Whether to list the leases, ``rounds`` after the last listing. A late round lists sooner."""
+    """Whether to list the leases now. A node lists them more often while a commit is late.
+
+    The last listing was at the time ``listed``, and ``rounds`` were committed since.
+    """
     if now < commits.late_at:
         return rounds >= LEASE_ROUNDS and now - listed >= LEASE_POLLS * slow_poll
     if listed < commits.late_at:
@@ -141,7 +145,7 @@ def listing_pause(commits: CommitTimes, now: float, *, many_missing: bool) -> fl
 
 
 def seeking_pause(poll: float, step: float, *, usual_in: float, due_in: float) -> float:
-    """Return the seconds until a learner polls for others' snapshots, which may hasten its own.
+    """Return the seconds until a node polls for others' snapshots, which make it publish early.
 
     Its next snapshot is ``usual_in`` seconds away by its recent timing, and ``due_in`` seconds away
     by its schedule. Either is negative once that time has passed. Polling starts one step before

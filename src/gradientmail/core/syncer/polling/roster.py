@@ -1,4 +1,4 @@
-"""Tracks which nodes (learners) take part in the run, and reports those that join or leave.
+"""Tracks which nodes take part in the run, and reports those that join or leave.
 
 A process that is killed leaves its lease behind. A node that joins later cannot tell the lease's
 age, so its owner counts as *live* until the lease times out. If the lease looks abandoned, it is
@@ -23,7 +23,7 @@ class Roster:
     """
 
     def __init__(self, learner: str, lease_timeout: float, emit: Callable[[Event], None]) -> None:
-        """``learner`` is this node's id. It counts as live, unless it is a dedicated aggregator."""
+        """``learner`` is this node's id. Its own lease never counts as timed out."""
         self._learner = learner
         self._lease_timeout = lease_timeout
         self._emit = emit
@@ -33,20 +33,20 @@ class Roster:
         self.trains = not node_ids.is_merger(learner)
         """Whether this node uploads snapshots, rather than only merging those of others."""
         self.live = self._holders if self.trains else frozenset[str]()
-        """The learners whose leases have not timed out, without dedicated aggregators (mergers)."""
+        """The nodes that train, and whose leases have not timed out."""
         self.present = self.live
-        """The live learners, without those whose leases are left over."""
+        """The ``live`` nodes, without those whose leases seem to be left by killed processes."""
         self.others: tuple[str, ...] = ()
-        """The live learners but this one, sorted."""
+        """The ``live`` nodes except this one, sorted."""
         self.next_expiry = math.inf
         """The time at which the first lease of another node may expire."""
         self._left_over: dict[str, int | None] = {}
         """By learner, the newest heartbeat of each leftover lease."""
         self.flushed: dict[str, set[str | None]] = {}
-        """For each other learner whose last snapshot was final, its heartbeats' tokens since."""
+        """The other nodes whose last snapshot was final, with the process tokens seen since."""
 
     def find_left_over(self, keys: Iterable[str], records: Collection[RoundRecord]) -> None:
-        """Find the leases that are not new, and whose learners are in none of the last rounds.
+        """Mark a lease as left over if it is not new, and its node is in none of ``records``.
 
         A lease is new if its number directly follows the one that garbage collection has noted (see
         ``exchange/lease.py``).
@@ -88,15 +88,15 @@ class Roster:
         return has_changed
 
     def lives(self, node: str | None) -> bool:
-        """Whether a learner or a merger holds a lease that has not timed out."""
+        """Whether a node holds a lease that has not timed out, even if it does not train."""
         return node in self._holders
 
     def merger_beats(self) -> dict[str, int | None]:
-        """Return the newest heartbeat of each live merger."""
+        """Return the newest heartbeat's number of each node that has a lease but only merges."""
         return {node: self.book.newest_beat(node) for node in self._holders - self.live}
 
     def observe_round(self, record: RoundRecord) -> None:
-        """Note a round's learners, whose leases are evidently not left over."""
+        """Note that a commit's participants are alive, and which of them sent final snapshots."""
         for part in record.participants:
             self._left_over.pop(part.learner, None)
             if part.final and part.learner != self._learner:
@@ -105,7 +105,7 @@ class Roster:
                 self.flushed.pop(part.learner, None)
 
     def restarted(self) -> set[str]:
-        """Return the learners whose lease has passed to another process since their flush."""
+        """Return the nodes whose id a new process has taken since their final snapshot."""
         return {learner for learner, tokens in self.flushed.items() if len(tokens) > 1}
 
     def silent_beats(self) -> list[str]:

@@ -31,10 +31,14 @@ from gradientmail.events import Event, RoundSeen
 from gradientmail.utils.clock import Clock, Flag, Signal, wait_or_sleep
 
 LISTING_SHARE = 0.1
-"""The aggregator spends at most this fraction of its time looking for new learners."""
+"""The aggregator spends at most this fraction of its time listing leases to find new nodes."""
 
 type Seeker = Literal["learner", "aggregator", "next round"]
-"""Who wants a round's snapshots. The aggregator collects the next round's while it commits."""
+"""The part of a node for which the poller looks for a round's snapshots.
+
+The learner publishes early once other nodes have. The aggregator merges them, and collects those of
+the next round while it commits.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,7 @@ class Listeners:
     emit: Callable[[Event], None]
     observe: Observe = lambda _: None
     least_poll: Callable[["RunPoller"], float] = lambda _: 0.0
-    """Is asked before each poll for the shortest time between polls that the store allows."""
+    """Returns the fewest seconds between polls that the store allows. Called before each poll."""
 
 
 class RunPoller:
@@ -85,7 +89,7 @@ class RunPoller:
         """The latencies of recent record requests. The zeros offset a slow start in the median."""
         self.shortest_poll = settings.shortest_poll
         """The shortest time between polls that the settings and the store allow."""
-        self._poke = Signal()
+        self._poll_now = Signal()
         """Set to end the pause before the next poll."""
         self._sought: dict[Seeker, int | None] = {}
         self._undisputed: int | None = None
@@ -116,7 +120,7 @@ class RunPoller:
 
     @property
     def is_aggregator(self) -> bool:
-        """Whether this node is closing a round."""
+        """Whether this node is the aggregator now, and polls for a round's snapshots to merge."""
         return self._sought.get("aggregator") is not None
 
     @property
@@ -126,7 +130,7 @@ class RunPoller:
 
     @property
     def poll(self) -> float:
-        """The seconds between polls now."""
+        """The current poll interval in seconds. It grows with the duration of a round."""
         quick = self.shortest_poll
         slow = self._settings.poll_interval
         return polls.poll(self._commits, self._clock.now(), quick=quick, slow=slow)
@@ -138,7 +142,7 @@ class RunPoller:
 
     @property
     def late_at(self) -> float:
-        """The time from which the next commit counts as late."""
+        """The time on the node's clock after which the next commit is later than usual."""
         return self._commit_times.late_at
 
     @property
@@ -148,13 +152,16 @@ class RunPoller:
 
     @property
     def keeps_up(self) -> bool:
-        """Whether the last round has merged this node's delta, so that the next will await it."""
+        """Whether the last round merged this node's snapshot, so that the next will wait for it."""
         return (
             self.commit_log.merges(self._settings.learner) and self.ending.phase is Phase.TRAINING
         )
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
-        """Wait one poll, or up to ``seconds`` while the round is open. Any flag ends the wait."""
+        """Sleep until the round is committed, ``seconds`` have passed, or one of ``flags`` is set.
+
+        Unless a flag is set, it sleeps for at least one poll interval.
+        """
         poll = self.poll
         ends = self._clock.now() + seconds - poll / 2
         while not await wait_or_sleep(self._clock, poll, *flags):
@@ -164,7 +171,8 @@ class RunPoller:
     def seek(self, seeker: Seeker, round_number: int | None, *, undisputed: bool = False) -> None:
         """Poll for the snapshots of ``round_number`` on behalf of ``seeker``; stop if it is None.
 
-        An aggregator is ``undisputed`` if nobody else has claimed the round.
+        An aggregator passes ``undisputed`` if no other node has claimed the round. The poller then
+        rarely asks for its record.
         """
         if seeker == "aggregator":
             self._undisputed = round_number if undisputed else None
@@ -173,35 +181,35 @@ class RunPoller:
             self._snapshots_listed_at = self._clock.now()
             if round_number is not None and not self.roster.trains:
                 self.agenda.await_snapshots(round_number, self._clock.now())
-            self._poke.set()
+            self._poll_now.set()
 
     def note_snapshot(self, round_number: int, step: int, *, is_final: bool) -> None:
-        """The learner has taken a snapshot, so the others' are expected soon."""
+        """Note that this node has taken a snapshot, so that it polls for the others' soon."""
         self._is_leaving = is_final
         if round_number >= self.next_round:
             self.agenda.took_snapshot(round_number, step, self._clock.now())
-            self._poke.set()
+            self._poll_now.set()
 
     def note_published(self, round_number: int) -> None:
-        """This node's snapshot is stored, so the commit is expected soon."""
+        """Note that this node's snapshot is stored, so that it polls for the commit soon."""
         if round_number >= self.next_round:
             is_next = round_number == self.next_round
             self.agenda.published(round_number, self._clock.now(), is_next=is_next)
-            self._poke.set()
+            self._poll_now.set()
 
     # Leases
 
     async def refresh_leases(self) -> None:
-        """List the leases now, and report the learners that came and went."""
+        """List the leases now, update ``roster``, and report the nodes that came and went."""
         began = self._clock.now()
         keys = await self._exchange.keys(layout.LEASES)
         self._listing_seconds = self._clock.now() - began
         self.observe_leases(keys)
         if overdue := self.roster.book.overdue():
-            await asyncio.gather(*map(self._allow, overdue, overdue.values()))
+            await asyncio.gather(*map(self._read_timeout, overdue, overdue.values()))
             self._update_roster()
 
-    async def _allow(self, learner: str, beat_number: int) -> None:
+    async def _read_timeout(self, learner: str, beat_number: int) -> None:
         """Extend an overdue lease's timeout to twice the renewal interval in its heartbeat."""
         beat = await self._exchange.beat(layout.beat_key(learner, beat_number))
         # If a heartbeat is gone, its lease was just renewed or released. The next listing shows
@@ -210,9 +218,10 @@ class RunPoller:
         self.roster.book.allow(learner, beat_number, 2 * every)
 
     async def _look_for_restarts(self) -> None:
-        """Read a flushed learner's heartbeat at once, and again after each listing of the leases.
+        """Find out whether a node that has sent a final snapshot has been restarted since.
 
-        A restart between two listings may leave the same keys, so only the token shows it.
+        A restart between two listings may leave the same keys, so only the token in its heartbeat
+        shows it. That is read at once, and again after each listing of the leases.
         """
         is_listed = self._tokens_read_at < self._leases_listed_at
         self._tokens_read_at = self._leases_listed_at
@@ -228,7 +237,7 @@ class RunPoller:
         )
 
     async def look_for_newcomers(self) -> None:
-        """List the leases if their last listing was over a poll before the open round began."""
+        """List the leases to find new nodes, unless they were listed about when the round began."""
         now = self._clock.now()
         pause = max(
             now - self._commits.since + self.poll,
@@ -260,7 +269,7 @@ class RunPoller:
     async def run(self, failures: Failures) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
         while True:
-            poke = self._poke.next
+            poke = self._poll_now.next
             try:
                 await self._poll()
             except Exception as error:
@@ -281,7 +290,7 @@ class RunPoller:
         return self._clock.now() >= due - self.poll / 100
 
     def _record_due(self) -> float:
-        """When to ask for the next record."""
+        """Return the time at which to request the next round's record."""
         commits = self._commit_times
         if self._undisputed is not None:
             return max(
@@ -293,7 +302,7 @@ class RunPoller:
         return max(next_poll, commits.late_at) if self.keeps_up else next_poll
 
     def _snapshots_due(self, round_number: int) -> float:
-        """When to ask for the others' snapshots of a round."""
+        """Return the time at which to request the other nodes' snapshots of a round."""
         asked = self._snapshots_asked_at.get(round_number, -math.inf)
         next_poll = asked + self.poll
         if not (self._is_closing(round_number) and self.snapshots.missing(round_number)):
@@ -313,16 +322,16 @@ class RunPoller:
         return round_number in (self._sought.get("aggregator"), self._sought.get("next round"))
 
     async def _poll(self) -> None:
-        self._update_pace()
+        self._update_shortest_poll()
         was_blocked = self.commit_log.blocked is not None
         try:
             await self._poll_record()
         except ProtocolError:
             if was_blocked or await self._identity.confirm():
-                await self._poll_others()
+                await self._poll_leases_and_snapshots()
                 raise
         else:
-            await self._poll_others()
+            await self._poll_leases_and_snapshots()
 
     async def _poll_record(self) -> None:
         if not (self._is_joining or self._is_due(self._record_due())):
@@ -341,12 +350,12 @@ class RunPoller:
         if self.commit_log.merges(publisher) or not was_found:  # else it took several requests
             self._latencies.append(self._clock.now() - now)
 
-    def _update_pace(self) -> None:
+    def _update_shortest_poll(self) -> None:
         for_latency = polls.REQUESTS_A_POLL * median_low(self._latencies)
         least = max(self._settings.shortest_poll, self.listeners.least_poll(self))
         self.shortest_poll = max(least, for_latency)
 
-    async def _poll_others(self) -> None:
+    async def _poll_leases_and_snapshots(self) -> None:
         await self.ending.poll()
         now = self._clock.now()
         if now > self.roster.next_expiry or polls.are_leases_due(
@@ -386,7 +395,7 @@ class RunPoller:
             await self.list_snapshots(round_number)
 
     async def list_snapshots(self, round_number: int) -> None:
-        """List the round's snapshots now."""
+        """List the round's snapshot records now, and read the new ones into ``snapshots``."""
         self._snapshots_listed_at = self._clock.now()
         await self.snapshots.list(round_number)
 
@@ -401,12 +410,12 @@ class RunPoller:
             self.listeners.observe(RoundRead(record, self.roster.present, self.ending.excluded))
         for listener in self.on_record:
             listener(record)
-        self._poke.set()
+        self._poll_now.set()
         self.changed.set()
 
 
 def seen(record: RoundRecord) -> RoundSeen:
-    """The event for a record."""
+    """Return the event that reports a round's commit."""
     return RoundSeen(
         round=record.round,
         fragment=record.fragment,

@@ -38,24 +38,24 @@ class FoundSnapshots:
         self._turns: Counter[int] = Counter()
         """By round, the place in the rotation over its missing learners."""
         self.were_late = False
-        """Whether a listing has shown snapshots that only thorough garbage collection deletes."""
+        """Whether the last listing showed snapshots that no commit's garbage collection deletes."""
         self._late: dict[str, SnapshotRecord] = {}
 
     def of(self, round_number: int) -> dict[str, bytes]:
-        """The records of a round, by learner."""
+        """Return the undecoded snapshot records that were found for an open round, by node."""
         return self._found.get(round_number, {})
 
     def others_in(self, round_number: int) -> int:
-        """How many other learners have a record in the round."""
+        """Return how many other nodes are known to have a snapshot in the round."""
         return len(self.of(round_number).keys() - {self._own})
 
     def missing(self, round_number: int) -> list[str]:
-        """The other live learners without a known record in the round, sorted."""
+        """Return the other live nodes of which no snapshot is known in the round, sorted."""
         found = self.of(round_number)
         return [learner for learner in self._roster.others if learner not in found]
 
     def add(self, round_number: int, learner: str, record: bytes) -> None:
-        """Remember a record, which may be this node's own."""
+        """Remember a node's snapshot record for an open round, and signal it if it is new."""
         if (
             round_number >= self._commit_log.next_round
             and self.of(round_number).get(learner) != record
@@ -74,14 +74,14 @@ class FoundSnapshots:
         self.of(round_number).pop(learner, None)
 
     def forget_closed(self) -> None:
-        """Forget the rounds that are committed."""
+        """Forget the snapshot records of the rounds that are committed."""
         for known in (self._found, self._turns):
             for round_number in list(known):
                 if round_number < self._commit_log.next_round:
                     del known[round_number]
 
     def take_late(self) -> Sequence[SnapshotRecord]:
-        """Return each learner's newest valid record that missed its round, since the last call."""
+        """Return each node's newest snapshot that came too late for its round, once only."""
         late = self._late
         self._late = dict[str, SnapshotRecord]()
         return [record for record in late.values() if record.steps > 0 and record.tokens > 0]
@@ -120,7 +120,10 @@ class FoundSnapshots:
             await self._ask(round_number, missing)
 
     async def poll_as_aggregator(self, round_number: int) -> None:
-        """Request the next share of the missing records, unless that takes too many requests."""
+        """Request a third of the missing snapshot records, and the rest if one is found.
+
+        It does nothing if so many are missing that ``list`` is cheaper.
+        """
         share = math.ceil(len(self.missing(round_number)) / SHARE)
         if share <= ASKED_BY_KEY:
             rotated = self._rotated(round_number, share)
@@ -128,7 +131,10 @@ class FoundSnapshots:
                 await self._ask(round_number, rotated[share:])
 
     async def poll_as_learner(self, round_number: int) -> None:
-        """Request the next missing record, and that of the fastest learner, which comes first."""
+        """Find out with at most two requests whether other nodes have begun to publish the round.
+
+        It asks for one missing snapshot, and the fastest node's. If either exists, it asks for all.
+        """
         asked = self._rotated(round_number, 1)[:1]
         latest = self._commit_log.latest
         if (
