@@ -215,6 +215,8 @@ class SimulatedNode:
             await self._wait(0.25)
             self.learner.note_wait(self.clock.now() - began)
             self.learner.take_news()
+        if self.learner.brake.least_seconds:
+            await self.clock.sleep(self.learner.brake.pause(self.learner.counts.step))
 
     async def close(self, reason: StopReason = StopReason.PROGRAM) -> tuple[int, ...]:
         """Leave cleanly; return the rounds in flight that were not committed in time."""

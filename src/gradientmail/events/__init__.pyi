@@ -45,6 +45,7 @@ from .loops import (
     AverageNotUpdated as AverageNotUpdated,
     NodeStoppedEarly as NodeStoppedEarly,
     StoppedEarly as StoppedEarly,
+    StepsSlowed as StepsSlowed,
     WaitingForOtherData as WaitingForOtherData,
 )
 from .metrics import (

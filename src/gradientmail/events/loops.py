@@ -48,6 +48,20 @@ class NodeStoppedEarly(Event):
 
 
 @event_class(INFO)
+class StepsSlowed(Event):
+    """The merges take so long that the job would have too few sync intervals, so steps wait."""
+
+    step_seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"each step now lasts at least {self.step_seconds:.2g} s. The merges are slow beside "
+            "this job's length, and too few sync intervals would give a worse model. To train at "
+            "full speed anyway, pass algorithm=gm.DiLoCo.auto(sync_every=16, adaptive=True)"
+        )
+
+
+@event_class(INFO)
 class WaitingForOtherData(Event):
     """This node's data set is far ahead of another, so it waits until that has caught up."""
 

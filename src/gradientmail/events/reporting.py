@@ -22,7 +22,7 @@ from gradientmail.events.lifecycle import (
     TrainingProgress,
     WaitingForCreator,
 )
-from gradientmail.events.loops import StoppedEarly, WaitingForOtherData
+from gradientmail.events.loops import StepsSlowed, StoppedEarly, WaitingForOtherData
 from gradientmail.events.outages import Outage, OutageEnded, OutageFilter
 from gradientmail.events.problems import StoreAvailable, TrainsAlone
 from gradientmail.events.resources import Downloading, QuotaFound, Uploading
@@ -54,6 +54,7 @@ SHOWN = (
     QuotaFound,
     Closing,
     StoppedEarly,
+    StepsSlowed,
     WaitingForOtherData,
 )
 """The events that are printed, in addition to warnings, if the program has not set up logging."""

@@ -24,6 +24,7 @@ from gradientmail.features.model_state.model_state import ModelState
 from gradientmail.features.model_state.restarted_adapters import RestartedAdapters
 from gradientmail.features.recipes.node_rates import RateListener
 from gradientmail.features.timing.loop_load import LoadListener
+from gradientmail.features.timing.step_brake import StepBrake
 from gradientmail.features.timing.timer import PeriodTimer
 from gradientmail.node.run import ExtendedRun
 from gradientmail.node.shared_state import ExtendedSharedState
@@ -97,6 +98,9 @@ class ExtendedLearner(Learner):
         if self.rates is not None:
             hooks.on_snapshot.append(self.rates.note_snapshot)
             hooks.on_commit.append(self.rates.note_commit)
+        self.brake = StepBrake(now, shared_state.emit)
+        if run.schedule.is_open:
+            hooks.on_commit.append(self.brake.note_commit)
         if run.schedule.adaptive or run.schedule.warmup:
             timer = PeriodTimer(run.timing, poll_interval, now)
             hooks.timer = timer
@@ -140,6 +144,12 @@ class ExtendedLearner(Learner):
         """Also wait while the job has no use for another step, and warn if it has ended."""
         if self._blocks:
             self._wait_while(self.must_wait)
+            while (
+                self.may_wait
+                and self.brake.least_seconds
+                and (pause := self.brake.pause(self.counts.step))
+            ):
+                self.await_news(pause)
         self.job_end.overrun.check(self.counts.step)
 
     def must_wait(self) -> bool:
@@ -166,6 +176,8 @@ class ExtendedLearner(Learner):
             seconds = self.step_time.seconds or math.inf
             queued = max(int(QUEUED_SECONDS / seconds), FEWEST_QUEUED)
             step = min(step, self.counts.step + queued)
+        if self.brake.least_seconds:
+            step = min(step, self.counts.step + 1)
         return Due(step, self.job_end.due_tokens())
 
     # The model's state, which follows its parameters

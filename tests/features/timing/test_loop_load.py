@@ -26,6 +26,16 @@ def test_the_overhead_counts_only_stalls_that_background_work_explains(cpu, back
     assert load.overhead(background) == pytest.approx(0.03 + lost)
 
 
+@pytest.mark.parametrize("loops_per_core", [2, 4, 8])
+def test_a_loop_that_waits_for_a_core_loses_the_same_share_however_busy_the_host_is(loops_per_core):
+    """In a round, each loop computes for 0.9 s, and its background for 0.1 s."""
+    meter = LoopMeter()
+    for step in range(6):
+        wall = loops_per_core * step
+        load = meter.mark(step, in_step=0, wall=wall, cpu=0.9 * step, queued=wall - 0.9 * step)
+    assert load.stall(0.1) / loops_per_core == pytest.approx(0.1 / 0.9)
+
+
 def test_the_cpu_time_of_requests_counts_as_background_work():
     def compute():
         began = time.thread_time()

@@ -287,6 +287,40 @@ def test_a_short_fine_tuning_on_few_busy_nodes_has_fewer_periods(sums, nodes, pe
 
 
 @pytest.mark.parametrize(
+    ("length", "overhead", "expected"),
+    [(240_000, 10.0, 480.0), (4800, 10.0, 200.0), (240, 10.0, 10.0)],
+    ids=["a twelfth from the start", "24 periods", "24 periods, whatever they cost"],
+)
+def test_rounds_take_a_twelfth_unless_the_job_has_too_few_periods(length, overhead, expected):
+    learners = dict.fromkeys("ab", Capacity(step=1.0, overhead=overhead))
+    choice = choose(Traffic(1, 1, 1, 4, 0.25), learners, (), shortest=None, samples_left=2 * length)
+    assert choice.limit.seconds == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "upload", "is_slowed"),
+    [(OPEN, 1e-3, True), (THIN, 1e-3, False), (OPEN, 30.0, False)],
+    ids=["by default", "with the advice", "beside a slower link"],
+)
+def test_steps_wait_if_slow_merges_would_leave_a_job_few_periods(options, upload, is_slowed):
+    async def slowly(work, /, *args, **kwargs):
+        if work is compute:
+            await asyncio.sleep(10)
+        return work(*args, **kwargs)
+
+    async def train(node):
+        await node.train(300)
+
+    options = replace(options, total_samples=2 * 300 * 8)
+    fleet = Fleet(link(upload), link(upload), options=options)
+    for node in fleet.nodes:
+        node.offload = slowly
+    periods = len(fleet.run(5000, train=train)) / 4
+    assert 20 < periods < 28 if is_slowed else periods < 10
+    assert len(fleet.heard(events.StepsSlowed)) == 2 * is_slowed
+
+
+@pytest.mark.parametrize(
     ("steps", "is_billed", "expected"),
     [(2000, True, 16), (40_000, True, 100), (10**6, True, 200), (10**6, False, 16)],
 )

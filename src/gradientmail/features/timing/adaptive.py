@@ -120,6 +120,7 @@ class AdaptivePolicy(TimingPolicy):
             merger_halves=_would_merger_halve(review),
             bursts=self._bursts(review, max(even, sized)),
             ahead=ahead,
+            least_step=review.choice.least_step,
         )
 
     def _bursts(self, review: RoundReview, seconds: float) -> int:

@@ -40,6 +40,8 @@ class Period:
     """The steps among which a sync interval's rounds are divided; 0 if each round has its own."""
     ahead: Count = 0
     """How far the record's ``step``, which keeps up with the schedule, exceeds the real one."""
+    least_step: Annotated[float, number] = 0.0
+    """The seconds that each step must last, so that the job has enough sync intervals."""
 
     def shares_step(self, round_: int, fragments: int) -> bool:
         """Whether the round goes out in the same step as the one before."""

@@ -4,6 +4,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from itertools import pairwise
+from pathlib import Path
 from statistics import median_low
 from typing import NamedTuple
 
@@ -27,7 +28,9 @@ class LoopLoad(NamedTuple):
     stalled_seconds: float = 0.0
     """The time in which the thread does not compute, for whatever reason."""
     busy_share: float = 0.0
-    """The share of its time in which the thread computes."""
+    """The share of its time in which the thread computes, or waits for a core."""
+    crowding: float = 1.0
+    """The time that the thread needs for a second of computing. It is above 1 on a busy host."""
 
     def stall(self, background_seconds: float) -> float:
         """Return the time in which the other threads' work on a round keeps the loop from its own.
@@ -35,7 +38,8 @@ class LoopLoad(NamedTuple):
         That work costs nothing if the loop never stalls, or if it mostly waits anyway, as for a
         GPU.
         """
-        return self.busy_share * min(self.stalled_seconds, max(background_seconds, 0.0))
+        background = self.crowding * max(background_seconds, 0.0)
+        return self.busy_share * min(self.stalled_seconds, background)
 
     def overhead(self, background_seconds: float) -> float:
         """Return the time that a round costs the loop, given the other threads' work on it."""
@@ -47,6 +51,15 @@ class _Totals(NamedTuple):
     in_step: float
     wall: float
     cpu: float
+    queued: float
+
+
+def queued_seconds() -> float:
+    """Return how long this thread has waited for a core so far. Only Linux tells; otherwise 0."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 class LoopMeter:
@@ -58,11 +71,13 @@ class LoopMeter:
         self._step = -1
         self._snapshots = 0
 
-    def mark(self, step: int, *, in_step: float, wall: float, cpu: float) -> LoopLoad:
-        """Count a snapshot, given the seconds in all earlier steps, and the thread's two clocks."""
+    def mark(
+        self, step: int, *, in_step: float, wall: float, cpu: float, queued: float = 0.0
+    ) -> LoopLoad:
+        """Count a snapshot, given the seconds in all earlier steps, and the thread's clocks."""
         self._snapshots += 1  # first, so that no two totals are equal after Ctrl-C
         if step != self._step:
-            self._totals.append(_Totals(self._snapshots - 1, in_step, wall, cpu))
+            self._totals.append(_Totals(self._snapshots - 1, in_step, wall, cpu, queued))
         self._step = step
         if len(self._totals) <= 3:  # the first rounds are slower
             return LoopLoad()
@@ -74,10 +89,12 @@ def _load_between(before: _Totals, after: _Totals) -> LoopLoad:
     rounds = after.snapshots - before.snapshots
     wall = max(after.wall - before.wall, 1e-9)
     cpu = min(max(after.cpu - before.cpu, 0.0), wall)  # steps may come from different threads
+    queued = min(max(after.queued - before.queued, 0.0), wall - cpu) if cpu else 0.0
     return LoopLoad(
         copy_seconds=(after.in_step - before.in_step) / rounds,
         stalled_seconds=(wall - cpu) / rounds,
-        busy_share=cpu / wall,
+        busy_share=(cpu + queued) / wall,
+        crowding=1 + queued / cpu if cpu else 1.0,
     )
 
 
@@ -103,7 +120,7 @@ class LoopCosts:
 
 
 class LoadListener:
-    """Updates ``LoopCosts.load`` at each snapshot, from the training thread's two clocks."""
+    """Updates ``LoopCosts.load`` at each snapshot, from the training thread's clocks."""
 
     def __init__(
         self,
@@ -126,5 +143,6 @@ class LoadListener:
             in_step=shared_state.exchange_seconds,
             wall=self._now(),
             cpu=self._cpu_time(),
+            queued=queued_seconds(),
         )
         return {}

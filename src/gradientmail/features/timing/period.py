@@ -39,7 +39,7 @@ MOST_LATE = 32
 DELAY_POLLS = 2
 """Finding a round's snapshots, storing its record and finding that takes about this many polls."""
 MOST_OVERHEAD = 1 / 12
-"""Rounds take at most this share of a loop's time, unless that costs half of the possible gain.
+"""Rounds take at most this share of a loop's time, unless the job would have under K intervals.
 The objective alone gives shorter periods, with which a CPU-bound loop reached no loss sooner."""
 SUMMED_PERIODS = 4
 """To keep within ``MOST_OVERHEAD``, a fine-tuning with ``Sum`` may have as few as this many periods
@@ -72,6 +72,8 @@ STEADY = 1.1
 """A change by less than this factor is taken for noise."""
 BY_SIZE = frozenset({"uplink", "downlink", "arithmetic", "delay"})
 """These limits are divided among the rounds by the fragments' sizes, and the others evenly."""
+BY_MAILBOX = frozenset({"uplink", "downlink", "polls", "quota"})
+"""No loop waits to make up for these limits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +144,8 @@ class PeriodChoice:
     closing: tuple[Limit, ...]
     learning: tuple[Limit, ...]
     delay: Limit
+    least_step: float = 0.0
+    """The time that each step must last, or the arithmetic would leave the job too few periods."""
 
     @property
     def limit(self) -> Limit:
@@ -211,6 +215,7 @@ def choose(
         for learner, capacity in learners.items()
     }
     real_length = steps + max(samples_left / (sum(speeds.values()) * quickest_step), 1)
+    is_open = shortest is None
     shortest = shortest or max(fewest_steps(min(2 * steps, real_length)), traffic.fewest_bursts)
     length = min(max(2 * steps, SHORTEST_RUN), LONGEST_RUN, real_length)
     halving_period = length / HALF_GAIN * quickest_step  # it gives half of the possible gain
@@ -227,14 +232,15 @@ def choose(
             is_billed=is_billed,
         )
     periods = min(SUMMED_PERIODS * len(learners), HALF_GAIN) if sums else HALF_GAIN
+    most_steps = (real_length if math.isfinite(real_length) else length) / periods
     # Alone, there is no gain to lose.
-    affordable = length / periods * quickest_step if len(learners) > 1 else math.inf
+    affordable = most_steps * quickest_step if len(learners) > 1 else math.inf
     own_limits: dict[str, list[Limit]] = {}
     needed: dict[str, float] = {}
     for learner, capacity in learners.items():
         overhead = traffic.fragments * capacity.overhead
-        for_share = min(overhead / MOST_OVERHEAD, affordable)
-        for_overhead = max(_best_period(overhead, halving_period), for_share)
+        best = _best_period(overhead, halving_period)
+        for_overhead = min(max(best, overhead / MOST_OVERHEAD), affordable)
         own_limits[learner] = [
             *limits(traffic, capacity, learner),
             Limit(min(traffic.fragments, shortest) * capacity.step, "steps", learner),
@@ -260,9 +266,20 @@ def choose(
             quickest_step=quickest_step,
             halving_period=halving_period,
         )
-    return PeriodChoice(
-        frozenset(counted), floor, tuple(closing), learning, Limit(for_delay, "delay")
-    )
+    least_step = 0.0
+    if is_open and is_adaptive and len(counted) > 1 and math.isfinite(real_length):
+        least_step = _for_arithmetic(closing, learning) / max(most_steps, shortest)
+    if least_step < quickest_step / STEADY**2:  # no step would wait
+        least_step = 0.0
+    delay = Limit(for_delay, "delay")
+    return PeriodChoice(frozenset(counted), floor, tuple(closing), learning, delay, least_step)
+
+
+def _for_arithmetic(closing: Sequence[Limit], learning: Sequence[Limit]) -> float:
+    """The period that the aggregator's arithmetic needs; 0 if the mailbox needs a longer one."""
+    arithmetic = max((one.seconds for one in closing if one.cause == "arithmetic"), default=0.0)
+    of_mailbox = (one.seconds for one in (*closing, *learning) if one.cause in BY_MAILBOX)
+    return arithmetic if arithmetic > max(of_mailbox) else 0.0
 
 
 def _worth_waiting_for(
