@@ -57,6 +57,7 @@ class CommitReader:
     async def _read_from_base(
         self, fragment: Fragment, record: RoundRecord | None, download: Download | None
     ) -> Payload:
+        """Download the last version that the record knows to be stored, and add the updates."""
         base = record
         stored = self.run.storage.base(record) if record else 0
         if record and stored < record.version:
@@ -68,7 +69,7 @@ class CommitReader:
         return await self.advance(record, stored, await theta)
 
     async def advance(self, record: RoundRecord, version: int, theta: Payload) -> Payload:
-        """The parameters of ``record``, from ``theta`` of an older ``version``."""
+        """Add the later updates to ``theta`` of an older ``version``, up to that of ``record``."""
         fragment = self.run.fragments[record.fragment]
         for later in range(version + 1, record.version + 1):
             commit = record if later == record.version else await self._record(fragment, later)

@@ -42,7 +42,7 @@ class Fetcher:
         """By fragment, the newest round whose commit was posted to the learner."""
         self._tries: Counter[int] = Counter()
         """By round, the failed attempts to read its parameters."""
-        self._left_out: dict[int, str] = {}
+        self._skipped: dict[int, str] = {}
         """By fragment, the error that made this node skip the fragment's newest commit."""
 
     async def run(self) -> None:
@@ -50,10 +50,12 @@ class Fetcher:
         context = self._context
         while True:
             changed = context.poller.changed.next
-            if await context.attempt("fetch", self._fetch_or_tell, context.poller.next_round):
+            if await context.attempt(
+                "fetch", self._fetch_noting_failure, context.poller.next_round
+            ):
                 await changed.wait()
 
-    async def _fetch_or_tell(self) -> None:
+    async def _fetch_noting_failure(self) -> None:
         """Fetch new commits. While that fails, set ``SharedState.unreadable`` for ``close``."""
         try:
             await self._fetch_new()
@@ -69,7 +71,7 @@ class Fetcher:
         The caller raises it after applying the commits that could be read.
         """
         failed: Exception | None = None
-        self._posted |= dict.fromkeys(self._left_out, -1)  # retry the skipped commits
+        self._posted |= dict.fromkeys(self._skipped, -1)  # retry the skipped commits
         self._tries.clear()
         for _ in range(TRIES):
             failed = None
@@ -82,8 +84,8 @@ class Fetcher:
             if failed is None and not self._unposted():
                 break
             await self._context.clock.sleep(min(self._context.settings.poll_interval, 1.0))
-        if failed is None and self._left_out:
-            return PayloadCorrupt(next(iter(self._left_out.values())))
+        if failed is None and self._skipped:
+            return PayloadCorrupt(next(iter(self._skipped.values())))
         return failed
 
     def _unposted(self) -> list[RoundRecord]:
@@ -113,7 +115,7 @@ class Fetcher:
                 if self._tries[record.round] < TRIES:
                     break  # a later commit would let the learner publish from a stale anchor
                 if self._is_new(record):
-                    self._left_out[record.fragment] = str(error)
+                    self._skipped[record.fragment] = str(error)
                     self._post(Arrival(record, version=None, staged={}))
                 continue
             if payload is not None:  # else a newer commit has replaced it, and a poll finds that
@@ -132,7 +134,7 @@ class Fetcher:
         await self._snapshot_buffers.prepare(seen=record.round)
         if self._is_new(record):
             self._post(arrival)
-            self._left_out.pop(record.fragment, None)
+            self._skipped.pop(record.fragment, None)
         del arrival  # the learner may release it while the payload moves
         await context.memory.set_aside(payload)
         if payload.buffer is not viewed:
@@ -152,7 +154,7 @@ class Fetcher:
         commits = self._since_anchor(record)
         # A skipped commit may have merged this learner's steps, so keeping them could count them
         # twice.
-        origin = None if record.fragment in self._left_out else self._loader.stage(commits, stage)
+        origin = None if record.fragment in self._skipped else self._loader.stage(commits, stage)
         parts = (commit.part_of(self._context.learner) for commit in commits[:-1] if commit)
         merged = sum(part.merged_steps for part in parts if part)
         return version, Arrival(record, version, staged, origin, merged)

@@ -1,13 +1,14 @@
 """Decides where a node keeps the tensors that it uploads, downloads and merges (the payloads).
 
-``Memory`` keeps them in RAM. A subclass may save RAM by putting
-them into files. No method raises if a disk fails: the payload then stays in RAM.
+``Memory`` keeps them in RAM. A subclass may save RAM by putting them into files. No method raises
+if a disk fails: the payload then stays in RAM.
 """
 
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.utils.buffers import Take
 
 HELD_BYTES = 16 * 2**20
+"""The aggregator may always hold this many bytes of pseudo-gradients in RAM."""
 DOWNLOADS = 4
 """A joining node downloads up to this many fragments at a time."""
 
@@ -16,6 +17,7 @@ def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
     """How many of a round's deltas the aggregator holds in RAM, and how many it downloads at once.
 
     It holds two, or as many as fit into 16 MiB or a float32 fragment. It sets the rest aside.
+    ``delta`` is the bytes of one pseudo-gradient, and ``fp32`` those of its fragment in float32.
     """
     held = max(int(max(HELD_BYTES, fp32) // max(delta, 1)), 2)
     return held, min(held // 2, 32)
@@ -35,12 +37,12 @@ class Memory:
         return self._take(nbytes)
 
     async def blank(self, nbytes: int) -> memoryview | None:
-        """Return a buffer that outlives its round, or None if a buffer from ``take`` will do."""
+        """Return a buffer to keep for many rounds, or None if the caller should use ``take``."""
         del nbytes
         return None
 
     async def set_aside(self, payload: Payload) -> bool:
-        """Offload a payload that is not needed for a while. Return False if offloading failed.
+        """Let a payload leave RAM until it is needed again. Return False if a disk has failed.
 
         The payload may get another ``buffer``. Views of the old one stay valid.
         """
@@ -48,13 +50,13 @@ class Memory:
         return True
 
     async def page_in(self, buffer: memoryview, *, write: bool = False) -> bool:
-        """Prepare ``buffer`` for use. If this returns False, it is lost and must not be used."""
+        """Bring a buffer that was set aside back into RAM. After False, it must not be used."""
         del buffer, write
         return True
 
     async def copy(self, buffer: memoryview) -> memoryview:
-        """Like ``set_aside``, but for raw bytes. Returns the buffer that now holds them."""
+        """Return the same bytes in a buffer that may leave RAM, which can be ``buffer`` itself."""
         return buffer
 
     def trim(self) -> None:
-        """Release what ``take`` holds for reuse."""
+        """Free the unused buffers that ``take`` keeps for reuse."""

@@ -1,9 +1,8 @@
 """Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
-``retention.py`` defines what is stale. After each commit, one pass (a cleanup) deletes
-the stale keys that the aggregator knows, which needs no listing. A *thorough* pass lists the
-mailbox to find the rest: late snapshots, leftovers of a crash, and the payloads of an aggregator
-that lost a race.
+``retention.py`` defines what is stale. After each commit, a *cleanup* deletes the stale keys that
+the aggregator knows, which needs no listing. A *thorough* cleanup lists the mailbox to find the
+rest: late snapshots, leftovers of a crash, and the payloads of an aggregator that lost a race.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ class Cleaner:
         """The newest commit at this node's last thorough cleanup."""
 
     def take_over(self, round_number: int) -> None:
-        """Begin the cleanups before ``round_number`` that a dead aggregator has missed."""
+        """Start to delete what earlier aggregators have left of the rounds before this one."""
         self._listed = None
         if round_number > 0 and not self._is_catching_up():
             cleanup = self._context.attempt(
@@ -53,7 +52,7 @@ class Cleaner:
         return self._catching_up is not None and not self._catching_up.done()
 
     async def begin(self, collected: CollectedRound) -> None:
-        """Begin the cleanup of a commit, once that of the commit before has ended."""
+        """Wait for the previous cleanup, then start that of this round in the background."""
         if self._task is not None:
             await self._task
         round_number = collected.collector.round
@@ -61,12 +60,12 @@ class Cleaner:
         self._task = asyncio.ensure_future(cleanup)
 
     async def wait(self) -> None:
-        """Wait for all cleanups."""
+        """Wait until the cleanups that are under way have ended."""
         for task in filter(None, (self._task, self._catching_up)):
             await task
 
     def cancel(self) -> None:
-        """Abandon all cleanups."""
+        """Stop the cleanups that are under way. The next aggregator deletes what they leave."""
         for task in filter(None, (self._task, self._catching_up)):
             task.cancel()
 
