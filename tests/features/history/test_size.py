@@ -12,7 +12,7 @@ from gradientmail.algorithm.auto import THIN
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.features.metrics.evaluations import Evaluation
-from gradientmail.node.records import Exchange
+from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import read_run
 from gradientmail.verification import verify
 
@@ -47,7 +47,7 @@ async def train(world, node, intervals):
 
 async def read_model(mailbox, last):
     """The digests of the fragments that ``export --round`` reads."""
-    exchange = Exchange(mailbox)
+    exchange = ExtendedExchange(mailbox)
     model = CommittedModel(exchange, read_run(await exchange.manifest()), last)
     await model.find()
     return [payload.ref.sha256 async for _, payload in model.fragments()]
@@ -70,7 +70,7 @@ def test_the_best_model_and_an_older_one_take_one_copy_each(dtype, most, sized):
         assert scales.peak <= most * FRAGMENTS * ELEMENTS * np.dtype(dtype).itemsize
 
         assert (await verify(scales, backend=NumpyBackend())).violations == ()
-        exchange = Exchange(scales)
+        exchange = ExtendedExchange(scales)
         best = (await exchange.round(scales.rounds() - 1)).best
         assert best.value == 1.0
         for last in (best.round, sized(32, 64) * FRAGMENTS - 1):
