@@ -2,6 +2,7 @@
 
 The peers stand for nodes on other GPUs, and sleep in place of their steps. With 16 cores, the
 training node has seven and each peer three. The mailbox is a folder, so the network is free.
+The nodes leave their job after an eighth of it.
 
 | variant | the training node | the peers |
 |---|---|---|
@@ -48,9 +49,9 @@ class Variant(NamedTuple):
 
 
 SIZES = {
-    "tiny": Size(Shape(64, 2, 512, 32), batch=4, seconds=6),
-    "124M": Size(Shape(768, 12, 50304, 1024), batch=16, seconds=25),
-    "1B": Size(Shape(2048, 18, 50304, 1024), batch=8, seconds=60),
+    "tiny": Size(Shape(64, 2, 512, 32), batch=4, seconds=12),
+    "124M": Size(Shape(768, 12, 50304, 1024), batch=16, seconds=60),
+    "1B": Size(Shape(2048, 18, 50304, 1024), batch=8, seconds=150),
 }
 VARIANTS = {
     "default": Variant(aggregator_uses_numpy=False, peers_use_numpy=True),

@@ -64,18 +64,15 @@ class Recorder:
 
         For each step, ``issued`` has the time at which Python ended it, ``done`` the time at which
         the device did, and ``other_threads`` the CPU seconds of all threads but the loop's so far.
-        A session closes before the loop's last step, so ``close`` leaves that step out.
         """
         ended = time.monotonic()
         done = self._ends
         if self._is_cuda:
             torch.cuda.synchronize()
             done = [self._began + self._origin.elapsed_time(mark) / 1000 for mark in self._marks]
-        last_step = self._ends[-1] - self._starts[-1]
-        trained_until = self._ends[-2] if len(self._ends) > 1 else self._starts[0]
         return {
             "join": self._starts[0] - self._began,
-            "close": ended - trained_until - last_step,
+            "close": ended - self._ends[-1],
             "seconds": ended - self._began,
             "gpu_bytes": torch.cuda.max_memory_reserved() if self._is_cuda else 0,
             "host_bytes": self._host_bytes,

@@ -23,7 +23,8 @@ from gradientmail.events import Event, SnapshotPublished
 PLAIN_SECONDS = {"cuda": 10.0, "cpu": 1.0}
 """How long the plain loop is timed, by device."""
 FEWEST_PLAIN_STEPS = 60
-FEWEST_NODE_STEPS = 100
+LONGER = 8
+"""The job is this many times as long as the nodes train. They then see three of its 24 intervals."""
 PEER_CHANGE = 10
 """A peer's change in a sync interval, in learning rates. Much less would get real steps clipped."""
 PLAN = Path("plan")
@@ -56,7 +57,7 @@ def aggregator(task: Task) -> Result:
 
     later = plain["done"][len(plain["done"]) // 2 :]
     step_seconds = (later[-1] - later[0]) / (len(later) - 1)
-    steps = len(task.nodes) * max(round(task.seconds / step_seconds), FEWEST_NODE_STEPS)
+    steps = len(task.nodes) * round(LONGER * task.seconds / step_seconds)
     training = Training(task)
     training.warm_up()
     recorder = Recorder(task.device)

@@ -29,7 +29,7 @@ class Task:
     steps: int = 0
     """The length of the job, in steps of all nodes together."""
     seconds: float = 0
-    """How long the nodes train, in a job whose steps follow from the measured speed."""
+    """How long the nodes of the cost benchmark train, before they leave their job."""
     accumulation: int = 1
     warmup: float = 0.05
     """The share of the steps in which the learning rate rises."""

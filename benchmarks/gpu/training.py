@@ -1,5 +1,7 @@
 """The parts of an ordinary training script, whose steps never wait for the GPU."""
 
+import math
+import time
 from collections.abc import Iterator
 from functools import partial
 from statistics import fmean
@@ -65,7 +67,7 @@ class Training:
         return min((step + 1) / warmup, (steps - step) / (steps - warmup + 1))
 
     def steps_as_node(self, steps: int, *callbacks: Callback) -> Iterator[int]:
-        """Return this node's step numbers in a job of ``steps``. The first one joins the run."""
+        """Join a job of ``steps``, yield step numbers for the task's ``seconds``, and leave."""
         self.schedule(steps)
         options = dict(self._task.options)
         if self._task.uses_numpy:
@@ -79,7 +81,13 @@ class Training:
             callbacks=[log_events, *callbacks],
             **options,
         )
-        return session.steps(steps, every=())
+        deadline = math.inf
+        with session:
+            for number in session.steps(steps, every=()):
+                yield number
+                deadline = min(deadline, time.monotonic() + self._task.seconds)
+                if time.monotonic() > deadline:
+                    break
 
     def step(self) -> None:
         """Train on random windows of the training tokens."""
