@@ -66,8 +66,8 @@ class ConfiguredRun(Run):
         """The ends of the older periods whose whole model is kept after round ``last``."""
         count = len(self.fragments)
         # In the middle of a period, the first fragment is one version ahead of the last.
-        of_first = self.older_versions(self.schedule.commits(0, last))
-        of_last = self.older_versions(self.schedule.commits(count - 1, last))
+        of_first = self.older_versions(self.schedule.version_after(0, last))
+        of_last = self.older_versions(self.schedule.version_after(count - 1, last))
         return [version * count - 1 for version in of_last if version in of_first]
 
 

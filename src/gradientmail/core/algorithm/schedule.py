@@ -34,7 +34,7 @@ class Schedule:
         """Return how many commits the round's fragment has had once the round is committed."""
         return round_number // self.fragments + 1
 
-    def commits(self, fragment: int, last: int) -> int:
+    def version_after(self, fragment: int, last: int) -> int:
         """Return how many commits ``fragment`` has had in the rounds from 0 to ``last``."""
         return (last - fragment) // self.fragments + 1
 

@@ -26,8 +26,8 @@ def kept_versions(
 
     ``latest`` is the record of the newest round, ``last``, if that is readable.
     """
-    newest = run.schedule.commits(fragment, last)
-    best = run.schedule.commits(fragment, best_round(latest) if latest else -1)
+    newest = run.schedule.version_after(fragment, last)
+    best = run.schedule.version_after(fragment, best_round(latest) if latest else -1)
     return sorted({*run.older_versions(newest), best} - {0})
 
 
@@ -80,7 +80,9 @@ class KeptVersions(Retention):
         former_best = await self._best_round(self.last - 1)
         if former_best != await self._best_round(self.last):
             indices = range(len(run.fragments))
-            released += [(index, run.schedule.commits(index, former_best)) for index in indices]
+            released += [
+                (index, run.schedule.version_after(index, former_best)) for index in indices
+            ]
         return [(index, version) for index, version in released if version > 0]
 
     async def _unneeded(self, round_number: int, keys: list[str]) -> list[str]:
@@ -116,8 +118,8 @@ class KeptVersions(Retention):
         run = ConfiguredRun.of(self.run)
         fragment = run.schedule.fragment(round_number)
         version = run.schedule.version(round_number)
-        newest = run.schedule.commits(fragment, self.last)
-        best = run.schedule.commits(fragment, await self._best_round(self.last))
+        newest = run.schedule.version_after(fragment, self.last)
+        best = run.schedule.version_after(fragment, await self._best_round(self.last))
         older = run.older_versions(newest)
         index = bisect_left(older, version)
         kept = (*older[index : index + len(DIGITS)], best, newest - 1)

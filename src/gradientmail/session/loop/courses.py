@@ -22,7 +22,7 @@ type Rows = tuple[tuple[int, ...], ...]
 """Phases as ``LoopState`` stores them."""
 
 
-class Phase(NamedTuple):
+class CallPhase(NamedTuple):
     """The script was seen to call these schedulers in ``first``, and last before ``stop``."""
 
     first: int
@@ -36,7 +36,7 @@ class Course:
     def __init__(self, count: int, *, lasting: int) -> None:
         """A phase with fewer than ``lasting`` units may be an exception, like a missed call."""
         self._lasting = lasting
-        self.phases: list[Phase] = []
+        self.phases: list[CallPhase] = []
         self.paces = [0] * count
         """How far a unit moves each scheduler that is called in it, or in all if none was seen."""
         self.offsets = [0] * count
@@ -66,7 +66,7 @@ class Course:
         """How far a unit like the last one moves each scheduler."""
         return list(map(operator.mul, self.paces, self.called))
 
-    def is_lasting(self, phase: Phase) -> bool:
+    def is_lasting(self, phase: CallPhase) -> bool:
         """Whether the phase is more than an exception."""
         return phase.stop - phase.first >= self._lasting
 
@@ -126,7 +126,7 @@ class Course:
             return
         if phases and not has_gaps:
             phases[-1] = phases[-1]._replace(stop=unit)
-        phases.append(Phase(unit if phases or has_gaps else 0, unit + 1, called))
+        phases.append(CallPhase(unit if phases or has_gaps else 0, unit + 1, called))
         self._shorten()
 
     def _note_paces(self, moves: Sequence[int], *, is_whole: bool, is_new: bool) -> None:
@@ -176,18 +176,18 @@ class Course:
                 elif after and self._extends(after, theirs):
                     phases[number] = after._replace(first=first)
                 elif other.is_lasting(theirs):
-                    phases.insert(number, Phase(first, stop, theirs.called))
+                    phases.insert(number, CallPhase(first, stop, theirs.called))
                 break
         self.paces = [own or theirs for own, theirs in zip(self.paces, other.paces, strict=True)]
 
-    def _extends(self, own: Phase, theirs: Phase) -> bool:
+    def _extends(self, own: CallPhase, theirs: CallPhase) -> bool:
         """Whether to join two nodes' phases. One missed call on each node is not a new phase."""
         return own.called == theirs.called and (self.is_lasting(own) or self.is_lasting(theirs))
 
     def stretch(self, factor: float) -> None:
         """Convert the course to a job with this many times as many units."""
         self.phases = [
-            Phase(round(first * factor), round(stop * factor), called)
+            CallPhase(round(first * factor), round(stop * factor), called)
             for first, stop, called in self.phases
         ]
 
@@ -217,7 +217,7 @@ class Course:
         if len(paces) == count:
             self.paces = [max(pace, 0) for pace in paces]
             fitting = (row for row in rows if len(row) == 2 + count)
-            self.phases = [Phase(row[0], row[1], tuple(map(bool, row[2:]))) for row in fitting]
+            self.phases = [CallPhase(row[0], row[1], tuple(map(bool, row[2:]))) for row in fitting]
 
 
 class Courses:
