@@ -24,7 +24,7 @@ PLAIN_SECONDS = {"cuda": 10.0, "cpu": 1.0}
 """How long the plain loop is timed, by device."""
 FEWEST_PLAIN_STEPS = 60
 LONGER = 8
-"""The job is this many times as long as the nodes train. They then see three of its 24 intervals."""
+"""The job is this many times as long as the nodes train. So they see at least three intervals."""
 PEER_CHANGE = 10
 """A peer's change in a sync interval, in learning rates. Much less would get real steps clipped."""
 PLAN = Path("plan")
