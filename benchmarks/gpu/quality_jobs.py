@@ -17,7 +17,7 @@ from tests.simulator.world import Training as SimulatedTraining
 import gradientmail as gm
 from gpu.task import Result, Task
 from gpu.training import Training
-from gradientmail.node.settings import Settings
+from gradientmail.node.settings import ExtendedSettings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 
 SLOW_INTERVALS = 10
@@ -111,7 +111,7 @@ class _Fleet:
             samples=self._job.task.batch,
             optimizer=kind_of(training.optimizers),
         )
-        settings = Settings(
+        settings = ExtendedSettings(
             f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=self._job.is_slow
         )
         node = SimulatedNode(store.view(self._link()), settings, self._options(), simulated, index)
