@@ -147,7 +147,20 @@ def each_chunk[T](
     ``Device.run`` explains ``is_exact``.
     """
     step = max(device.chunk_size // multiple, 1) * multiple
+    return _in_steps(device, work, size, step, is_exact=is_exact)
 
+
+def all_elementwise(
+    device: "Device", work: Callable[[Chunk], bool], size: int, *, is_exact: bool = False
+) -> bool:
+    """Return ``all(each_chunk(…))``, for ``work`` whose results are the same for any chunks."""
+    step = device.chunk_size * device.elementwise_chunks
+    return all(_in_steps(device, work, size, step, is_exact=is_exact))
+
+
+def _in_steps[T](
+    device: "Device", work: Callable[[Chunk], T], size: int, step: int, *, is_exact: bool
+) -> list[T]:
     def compute(start: int, stop: int, chosen: "Device") -> T:
         chunk = chosen.chunk(start, stop)
         result = work(chunk)

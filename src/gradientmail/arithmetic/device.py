@@ -21,6 +21,8 @@ class Device(ABC):
     xp: ArrayLibrary
     chunk_size: int = PIECE
     """A formula gets at most about this many elements at a time, which bounds its memory."""
+    elementwise_chunks: int = 1
+    """``all_elementwise`` takes this many chunks at once, which saves calls of the library."""
     take: Take | None = None
     """Supplies the host memory that the device reads and writes fastest, if that is special."""
 

@@ -6,7 +6,7 @@ An output may be one of the inputs. Equal inputs give equal bytes, on any thread
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.chunks import Chunk, all_elementwise, each_chunk
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.formats import NOT_FINITE_SCALE, f8_scale
 from gradientmail.arithmetic.formulas import clamped
@@ -44,7 +44,7 @@ def fill(
             return False
         out.scale.cast("f")[0] = f8_scale(max(maxima, default=0.0))
         is_checked = max(maxima, default=0.0) < 2.0**127  # a larger value may round up to infinity
-    return all(each_chunk(device, write, out.size, is_exact=is_exact)) and has_finite_scales(out)
+    return all_elementwise(device, write, out.size, is_exact=is_exact) and has_finite_scales(out)
 
 
 def has_finite_scales(tensor: Stored) -> bool:

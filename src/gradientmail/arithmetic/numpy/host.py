@@ -1,6 +1,7 @@
 """``HOST_DEVICE``: computes in NumPy, on the thread that asks. It is the others' reference."""
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, override
 
 import numpy as np
@@ -21,6 +22,8 @@ MOST_STACKED = 64
 """A kernel sums at most this many tensors, since their chunks are copied for it."""
 COUNTED = 2**21
 """The squares of F4 are summed for this many elements at a time, in three bytes for each."""
+LOCKED_COPY_BYTES = 2**19
+"""A copy of up to this size keeps the interpreter's lock, since it may take longer to get back."""
 
 
 class NumpyLibrary(ArrayLibrary):
@@ -64,16 +67,29 @@ class HostChunk(Chunk):
         return sums
 
 
+@cache
+def _reuse_freed_memory() -> None:
+    """Free one large block, so that a chunk's temporary arrays are not paged in again each time.
+
+    glibc keeps twice as much free memory as the largest block of up to 32 MiB that was freed. In a
+    process that has freed none, the outer step would take three times as long.
+    """
+    np.empty(30 * 2**20, np.uint8)
+
+
 class Host(Device):
     """The host's cores. Arrays are views of the buffers, so nothing is copied in."""
 
     xp = NumpyLibrary()
     chunk_size = 2**19
     """Larger chunks overflow the cache. Smaller ones wait more often for the interpreter's lock."""
+    elementwise_chunks = 2
     compiler = COMPILER
 
     @override
     def run[T](self, work: Callable[[Device], T], size: int, *, is_exact: bool = False) -> T:
+        if size >= self.chunk_size:
+            _reuse_freed_memory()
         with np.errstate(all="ignore"):  # callers check for overflow and NaN themselves
             return work(self)
 
@@ -84,7 +100,10 @@ class Host(Device):
     @override
     def get(self, copies: Sequence[tuple[Values, memoryview]]) -> None:
         for array, buffer in copies:
-            np.copyto(np.frombuffer(buffer, array.dtype), array)
+            if buffer.nbytes <= LOCKED_COPY_BYTES:
+                buffer.cast("B")[:] = np.ascontiguousarray(array).view(np.uint8).data
+            else:
+                np.copyto(np.frombuffer(buffer, array.dtype), array)
 
     @override
     def to_numpy(self, array: Values) -> Values:

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable
 from gradientmail import backend as backends
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import REPAIR
+from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.commit_reader import CommitReader, Missing
@@ -17,10 +18,10 @@ from gradientmail.features.model_state.stored_state import StoredState, state_at
 from gradientmail.features.model_state.transfers import download_state
 from gradientmail.node.records import ExtendedExchange
 from gradientmail.node.run import ExtendedRun
+from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import OUTSIDE, TensorSpec, is_spectral
 from gradientmail.utils.slices import byte_offset, whole_of
-from gradientmail.verification.reading import payloads_in
 
 
 class CommittedModel:
@@ -34,8 +35,9 @@ class CommittedModel:
         self._run = run
         self._wanted = wanted
         self._commit_log = CommitLog(exchange, len(run.fragments))
+        payloads = PayloadCache(exchange.mailbox, offload=inline, take=BufferPool().take)
         self._commit_reader = CommitReader(
-            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend.device, inline
+            run, exchange, payloads, backends.NumpyBackend.device, inline
         )
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""

@@ -11,7 +11,7 @@ against the direction in which the node has moved.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail.arithmetic.chunks import Chunk, each_chunk
+from gradientmail.arithmetic.chunks import Chunk, all_elementwise
 from gradientmail.arithmetic.device import Device
 from gradientmail.arithmetic.formulas import clamped
 from gradientmail.arithmetic.library import Array
@@ -117,17 +117,17 @@ class OuterStep:
             return _write_theta(chunk, name, change) and fits
 
         if theta_is_master(spec, self.commit_dtype):
-            return all(each_chunk(device, move, spec.count))
+            return all_elementwise(device, move, spec.count)
         update = change.update.get(name)
         if update is not None and update.dtype == "F8_E4M3":  # its scale needs the whole master
             theta = change.old.theta[name]
             fits = (
-                all(each_chunk(device, move, spec.count))
+                all_elementwise(device, move, spec.count)
                 and subtract(device, master, theta, update, is_exact=True)
                 and add(device, theta, update, change.new.theta[name])
             )
         else:
-            fits = all(each_chunk(device, move_with_theta, spec.count, is_exact=True))
+            fits = all_elementwise(device, move_with_theta, spec.count, is_exact=True)
             fits = fits and (update is None or has_finite_scales(update))
         if not fits:  # after a clamped master, theta may be finite, since encoding saturates
             self._clamp_theta(device, spec, change)
