@@ -43,7 +43,7 @@ class Size(NamedTuple):
 
 SIZES = {
     "tiny": Size(Shape(64, 1, 512, 16), batch=4, steps=80, fleets=[2]),
-    "5M": Size(Shape(256, 4, 8192, 64), batch=8, steps=1600),
+    "5M": Size(Shape(256, 4, 8192, 64), batch=4, steps=800),
     "30M": Size(Shape(512, 8, 8192, 256), batch=16, steps=1600),
 }
 
