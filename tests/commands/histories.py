@@ -49,12 +49,16 @@ def history(
     total=None,
     fragments=2,
     made=lambda number: number + 1,
+    older_models=1,
     **members,
 ):
     """Make a run. ``ago(n)`` is the age of the commit n before the newest."""
     model = {name: np.zeros(3, np.float32) for name in "vwabcdefghijklmnopqrstux"[:fragments]}
     algorithm = gm.DiLoCo(fragments * STEPS, fragments, delta_dtype="F16", total_samples=total)
     gm.Session(model, "run", algorithm=algorithm).close()
+    manifest = Path("run/manifest.json")
+    text = manifest.read_text().replace('"older_models":1', f'"older_models":{older_models}')
+    manifest.write_text(text)
     now = time.time()
     samples = 0
     for number in range(rounds):

@@ -146,7 +146,7 @@ def test_the_report_begins_with_the_runs_own_metric(cli):
 
 
 def test_a_kept_round_has_the_nearest_held_out_loss_or_else_a_wide_mean(cli):
-    history(70, loss=lambda number: 2.5 if number % 2 else 1.5)
+    history(70, loss=lambda number: 2.5 if number % 2 else 1.5, older_models=3)
     evaluate({69: 9.0})  # says nothing about the older states
     assert cli("status run --json").json["status"]["kept"] == [[31, 2], [55, 2], [63, 2]]
     assert "55  mean training loss 2 in rounds 24 to 55" in cli("status run -v").out

@@ -94,7 +94,7 @@ def test_without_a_backend_structure_and_hashes_are_checked(live: Objects) -> No
     report = asyncio.run(verify(live))
     assert report.holds
     assert (report.recomputed, report.consistent) == (0, 0)
-    assert report.payloads == 2 + 2 * 4 + 2 * 3  # initial, newest, older
+    assert report.payloads == 2 + 2 * 4 + 2  # initial, newest, older
 
 
 def last_round(objects: Objects) -> int:

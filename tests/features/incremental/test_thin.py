@@ -62,7 +62,7 @@ def test_thin_commits_train_the_same_bytes_and_keep_little():
     assert same(model_of(fat), model_of(thin))
     found = records(world.archive)
     stored = [record["round"] for record in found if record["theta"]["key"] in world.archive.ever]
-    assert stored[:4] == [3, 6, 11, 14]
+    assert stored[:5] == [3, 6, 7, 11, 14]  # round 7 belongs to the first older model
     assert not any(record["outer"]["key"] in world.archive.ever for record in found)
     assert len(world.archive.now("blobs/rounds/")) <= 4 * 2 * 6
     assert not any("without_momentum" in record for record in found)
