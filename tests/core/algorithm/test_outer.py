@@ -324,6 +324,21 @@ def test_an_update_too_large_for_its_format_arrives_in_parts(
     assert_near(state.theta["w"].tensor(), goal, rtol=1e-3, atol=0.5)
 
 
+@pytest.mark.parametrize("commit_dtype", ["F8_E4M3", "F4"])
+def test_an_update_that_overflows_between_finite_values_is_clamped_and_reported(
+    backend: Backend, commit_dtype: str
+) -> None:
+    specs = [TensorSpec("w", "F32", (1,))]
+    theta = {"w": put(backend, torch.tensor([-1.5 * 2.0**127]))}
+    old = State(theta, {"master.w": put(backend, torch.tensor([1.5 * 2.0**127]))})
+    outer = blank(backend, outer_specs(specs, commit_dtype=commit_dtype))
+    new = State(blank(backend, specs), outer)
+    update = encoded(blank(backend, update_specs(specs, commit_dtype)), specs, commit_dtype)
+    change = Transition(old.given(), {"w": ()}, new.given(), update, final=False)
+    assert step_all(OuterStep(LR, BETA, commit_dtype), backend, specs, change) == ("w",)
+    assert new.theta["w"].tensor().item() == -0.5 * 2.0**127
+
+
 def test_a_parameter_in_range_is_not_reported_as_clamped(backend: Backend) -> None:
     specs = specs_of("BF16")
     old = theta_zero(backend, specs)
