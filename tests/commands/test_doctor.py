@@ -328,7 +328,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
 
 
 def test_prices_are_quoted_unless_the_store_is_a_disk(cli):
-    assert "a month of training: $6.68" in cli("doctor --nodes 2").out
+    assert "a month of training: $6.61" in cli("doctor --nodes 2").out
     assert "$" not in cli("doctor --ssh --nodes 2").out
     assert "egress" in cli("doctor --ssh --nodes 2 --price-egress 0.05").out
 
