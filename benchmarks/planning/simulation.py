@@ -289,9 +289,9 @@ class Simulation:
 
         def train_step(_model: object, step: int) -> Any:
             place = done() + step / speed
-            scaling = node.learner.rates.factor
-            peak = scaling.at(node.learner.counts.step) * task.fleet_rate
-            return trainer.step(rate(place, fleet.steps, peak), scaling.momentum_power)
+            state = node.learner.run_state()
+            peak = state.rate_factor * task.fleet_rate
+            return trainer.step(rate(place, fleet.steps, peak), state.momentum_power)
 
         fleet = self.fleet
         task = self._task

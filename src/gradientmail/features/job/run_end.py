@@ -12,7 +12,7 @@ from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
-from gradientmail.core.syncer.polling.ending import Lifespan, Phase
+from gradientmail.core.syncer.polling.ending import Lifespan, RunPhase
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import ProtocolError
 from gradientmail.features.job.keys import END, out_among
@@ -76,10 +76,10 @@ class RunEnd(Lifespan):
 
     @property
     @override
-    def phase(self) -> Phase:
+    def phase(self) -> RunPhase:
         if self.is_over:
-            return Phase.OVER
-        return Phase.ENDING if self.is_due else Phase.TRAINING
+            return RunPhase.OVER
+        return RunPhase.ENDING if self.is_due else RunPhase.TRAINING
 
     async def begin(self) -> None:
         """Call it once the node has joined. Requests to stop at earlier rounds are then ignored."""

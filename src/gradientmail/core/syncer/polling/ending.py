@@ -6,7 +6,7 @@ from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 
 
-class Phase(Enum):
+class RunPhase(Enum):
     """How near a run is to its end."""
 
     TRAINING = auto()
@@ -28,9 +28,9 @@ class Lifespan:
         """The nodes for which the run has ended. They count as gone, even if they hold a lease."""
 
     @property
-    def phase(self) -> Phase:
+    def phase(self) -> RunPhase:
         """How near the run is to its end, as far as this node knows."""
-        return Phase.TRAINING
+        return RunPhase.TRAINING
 
     async def poll(self) -> None:
         """Make the requests that keep ``phase`` current. The poller calls it at every poll."""

@@ -21,7 +21,7 @@ from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.polling.agenda import Agenda
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.polling.ending import Lifespan, Phase
+from gradientmail.core.syncer.polling.ending import Lifespan, RunPhase
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.polling.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
@@ -116,7 +116,7 @@ class RunPoller:
     @property
     def stands_by(self) -> bool:
         """Whether the run has ended for this node, so that it must neither publish nor merge."""
-        return self._settings.learner in self.ending.excluded or self.ending.phase is Phase.OVER
+        return self._settings.learner in self.ending.excluded or self.ending.phase is RunPhase.OVER
 
     @property
     def is_aggregator(self) -> bool:
@@ -154,7 +154,8 @@ class RunPoller:
     def keeps_up(self) -> bool:
         """Whether the last round merged this node's snapshot, so that the next will wait for it."""
         return (
-            self.commit_log.merges(self._settings.learner) and self.ending.phase is Phase.TRAINING
+            self.commit_log.merges(self._settings.learner)
+            and self.ending.phase is RunPhase.TRAINING
         )
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
