@@ -12,8 +12,9 @@ from tests.simulator.simulator import simulate
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.events import EndNotStored, StopIgnored
+from gradientmail.events import EndNotStored, StopIgnored, TaskFailed
 from gradientmail.features.job.keys import END, early_stop_key, stop_key
+from gradientmail.features.job.seals import SealingExchange
 from gradientmail.features.job.stop_reasons import StopReason
 
 
@@ -120,6 +121,21 @@ def test_a_node_that_trains_on_in_a_sealed_run_writes_nothing_but_its_lease():
         await later.train(50)
         await later.close()
         assert [key for key in world.archive.ever.keys() - written if "leases/" not in key] == []
+
+    run_virtual(main)
+
+
+def test_an_aggregator_that_meets_a_seal_ends_without_a_failure():
+    """No request announces the seal, so only the write of the record can find it."""
+
+    async def main():
+        world = World(gm.DiLoCo(4, 2))
+        (node,) = await joined(world, "a")
+        await SealingExchange(node.mailbox).seal(3)
+        await node.train(40)
+        assert (node.learner.rounds_seen, node.learner.run_state().stopping) == (2, True)
+        assert not happened(node, TaskFailed)
+        await node.close()
 
     run_virtual(main)
 
