@@ -143,7 +143,7 @@ class JobJoiner:
             per_minute=settings.max_requests_per_minute,
             find_quota=self._description.find_quota,
         )
-        self._paced = None
+        self._paced: PacedMailbox | None = None
         """None if nothing limits the requests: a folder or memory never throttles them."""
         if settings.max_requests_per_minute or not self._description.is_local:
             self._paced = PacedMailbox(self._outages, settings, executors.clock, emit, self._budget)
