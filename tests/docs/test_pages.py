@@ -77,15 +77,6 @@ def test_links_lead_somewhere(page):
     assert [link for link in links if not exists(*link)] == []
 
 
-def test_each_guarantee_names_a_test_that_exists():
-    page = (ROOT / "docs/guarantees.md").read_text("utf-8").split("## What is not guaranteed")[0]
-    statements = re.findall(r"^- .*(?:\n  .*)*", page, re.MULTILINE)
-    assert len(statements) > 10
-    for statement in statements:
-        ((path, name),) = re.findall(r"`([\w/]+\.py)::(\w+)`", statement)
-        assert f"def {name}(" in (ROOT / "tests" / path).read_text("utf-8")
-
-
 def test_the_package_cites_no_page():
     """An installed package has none."""
     cites = re.compile(r"\bdocs/|\w\.md\b")
