@@ -15,7 +15,7 @@ from gradientmail.core.algorithm.precision import (
 )
 from gradientmail.core.algorithm.schedule import Schedule
 from gradientmail.core.exchange.payload import PayloadLayout
-from gradientmail.core.exchange.records import Manifest, RoundRecord
+from gradientmail.core.exchange.records import Manifest, RoundRecord, SnapshotRecord
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.core.timing import Timing
 from gradientmail.errors import RunConfigMismatch, SchemaMismatch
@@ -74,10 +74,14 @@ def fragments_of(
 
 
 class Storage:
-    """Says which payloads of a commit are in the mailbox. By default, all of them are."""
+    """Says which payloads of a round are in the mailbox. By default, all of them are."""
 
     stored: tuple[str, ...] = ("theta", "outer", "update")
     """The payloads that are uploaded before the round's record."""
+
+    def has_delta(self, snapshot: SnapshotRecord) -> bool:  # noqa: ARG002
+        """Whether the snapshot's pseudo-gradient was uploaded before its record."""
+        return True
 
     def mean_bytes(self, fragment: Fragment) -> float:
         """The bytes that a commit of this fragment uploads, on average."""

@@ -11,7 +11,7 @@ from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.features.carry.loader import Carry, carries
 from gradientmail.features.diagnostics.round_tally import tally_fields
 from gradientmail.features.diagnostics.timekeeper import Timekeeper
-from gradientmail.features.history.retention import KeptVersions
+from gradientmail.features.history.retention import KeptVersions, whole_records
 from gradientmail.features.incremental.commits import store_update
 from gradientmail.features.incremental.full_versions import FullVersionUploader
 from gradientmail.features.incremental.held_back import HeldBackDeltas
@@ -35,7 +35,7 @@ def aggregator_plugins(
 ) -> Plugins:
     """Return what any node needs to close the rounds of its run."""
     run = ExtendedRun.of(context.run)
-    states = StateChoice(context)
+    states = StateChoice(context, whole_records)
     round_fields = [ledger_fields, states.round_fields, tally_fields]
     if run.rules.keep_every != 0:
         round_fields.append(best_fields)
@@ -124,6 +124,7 @@ def training_plugins(
         plugins = replace(
             plugins,
             loader=carry,
+            release_used=(carry.release_used,),
             before_upload=(*plugins.before_upload, carry.hold),
             releases=(*plugins.releases, carry.release),
         )

@@ -17,6 +17,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import expect_key
 from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.features.history.retention import whole_records
 from gradientmail.features.job.keys import END
 from gradientmail.features.model_state.fields import StateRecord
 from gradientmail.features.model_state.keys import BLOBS_STATES, CONSTANTS, parse_state_key
@@ -291,9 +292,13 @@ class Verification:
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         if damaged_states:
-            kept = await kept_states(run, run.retention(last, self._exchange.readable_round)) or ()
+            kept = await self._kept_states(run, last)
             self._violations += [damaged_states[state] for state in kept if state in damaged_states]
         return commits.counts
+
+    async def _kept_states(self, run: ExtendedRun, last: int) -> set[StateRecord]:
+        retention = run.retention(last, self._exchange.readable_round)
+        return kept_states(run, await whole_records(retention))
 
     async def _check_states(self, run: ExtendedRun, last: int) -> dict[StateRecord, Violation]:
         """Return the kept versions of the model's state that cannot be read."""
@@ -302,9 +307,7 @@ class Verification:
         if suspects is not None and not any(key.startswith(BLOBS_STATES) for key in suspects):
             return damaged
         payloads = payloads_in(self._exchange.mailbox)
-        for state in (
-            await kept_states(run, run.retention(last, self._exchange.readable_round)) or ()
-        ):
+        for state in await self._kept_states(run, last):
             try:
                 if suspects is None or state.payload.key in suspects:
                     await read_state(payloads, state)

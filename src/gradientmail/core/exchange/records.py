@@ -284,11 +284,6 @@ class SnapshotRecord(Record):
         """The key under which this record is stored."""
         return layout.snapshot_key(self.round, self.learner)
 
-    @property
-    def may_come_later(self) -> bool:
-        """Whether a missing payload may yet be uploaded. Normally it precedes its record."""
-        return False
-
 
 @dataclass(frozen=True)
 class Participant(Record):

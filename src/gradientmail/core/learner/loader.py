@@ -31,9 +31,6 @@ class Loader:
     keeps_snapshots = False
     """Whether a snapshot's copy of the parameters must outlast the computation of its delta."""
 
-    def release_used(self) -> None:
-        """Release the snapshots whose commits the model has loaded, so that memory is reused."""
-
     async def prepare(self, record: RoundRecord) -> None:
         """Bring into memory what ``stage`` will read for this commit."""
 

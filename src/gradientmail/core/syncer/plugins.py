@@ -48,6 +48,8 @@ class Plugins:
     """Each stores what the snapshot's record will name. A retry calls it again."""
     snapshot_fields: Sequence[SnapshotFields] = ()
     """Each returns fields for that record, given the upload's seconds, or None if it was late."""
+    release_used: Sequence[Callable[[], None]] = ()
+    """Each releases the snapshots whose commits the model has loaded, so that memory is reused."""
 
     # While it closes a round
     participant_fields: Sequence[ParticipantFields] = ()

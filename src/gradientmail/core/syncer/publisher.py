@@ -65,9 +65,10 @@ class Publisher:
             await wait_any(woken, changed)
 
     def release_used(self) -> None:
-        """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
+        """Release the deltas of closed rounds, and what the plugins hold for loaded commits."""
         self._own_deltas.release_before(self._context.poller.next_round)
-        self._loader.release_used()
+        for release in self._plugins.release_used:
+            release()
 
     async def _prepare_buffer(self) -> None:
         """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""

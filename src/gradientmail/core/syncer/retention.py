@@ -50,10 +50,6 @@ class Retention:
         record = await self.record(older) if older >= 0 else None
         return [ref.key for ref in record.payloads] if record else []
 
-    async def whole_rounds(self) -> set[int]:
-        """The rounds of which the mailbox still holds the committed parameters."""
-        return set(range(self.last + 1)[-2 * len(self.run.fragments) :])
-
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record; None if it is unreadable."""
         if round_number not in self._records:

@@ -31,6 +31,16 @@ def kept_versions(
     return sorted({*run.older_versions(newest), best} - {0})
 
 
+async def whole_records(retention: Retention) -> list[RoundRecord | None]:
+    """Return the records of the rounds whose parameters are kept; None for an unreadable one."""
+    run = ConfiguredRun.of(retention.run)
+    last = retention.last
+    latest = await retention.record(last) if last >= 0 else None
+    newest = range(last + 1)[-2 * len(run.fragments) :]
+    rounds = {*newest, *run.kept_rounds(last), best_round(latest) if latest else -1} - {-1}
+    return [await retention.record(number) for number in sorted(rounds)]
+
+
 class KeptVersions(Retention):
     """The ``Retention`` of a run that keeps older versions, or has incremental commits."""
 
@@ -59,12 +69,6 @@ class KeptVersions(Retention):
                     record = await self.record(round_number)
                     keys += [ref.key for ref in record.payloads] if record else []
         return await self.stale(dict.fromkeys(keys))
-
-    @override
-    async def whole_rounds(self) -> set[int]:
-        older = ConfiguredRun.of(self.run).kept_rounds(self.last)
-        best = await self._best_round(self.last)
-        return (await super().whole_rounds() | {*older, best}) - {-1}
 
     async def _released(self) -> list[tuple[int, int]]:
         """The fragments and versions whose chains round ``last`` may have made unnecessary."""

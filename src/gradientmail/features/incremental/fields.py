@@ -1,7 +1,7 @@
 """The fields of the records that say which payloads are not stored."""
 
 from dataclasses import dataclass
-from typing import Annotated, override
+from typing import Annotated
 
 from gradientmail.core.exchange.fields import boolean
 from gradientmail.core.exchange.records import Count, RoundRecord, SnapshotRecord
@@ -13,11 +13,6 @@ class ThinSnapshot(SnapshotRecord):
 
     kept: Annotated[bool, boolean] = False
     """Whether the payload may be unstored, because its node expects to close the round."""
-
-    @property
-    @override
-    def may_come_later(self) -> bool:
-        return self.kept
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,9 +6,9 @@ Uploads, downloads and garbage collection all follow these rules. A version is r
 
 from dataclasses import dataclass
 
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.core.run import Fragment, Storage
-from gradientmail.features.incremental.fields import ThinRound
+from gradientmail.features.incremental.fields import ThinRound, ThinSnapshot
 
 
 @dataclass
@@ -21,6 +21,10 @@ class ThinStorage(Storage):
     every: int = 1
     fragments: int = 1
     stored = ("update",)
+
+    def has_delta(self, snapshot: SnapshotRecord) -> bool:
+        """False if its node has held the pseudo-gradient back, and uploads it only if needed."""
+        return not ThinSnapshot.of(snapshot).kept
 
     def mean_bytes(self, fragment: Fragment) -> float:
         """The update, and its share of a full version."""

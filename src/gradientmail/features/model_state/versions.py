@@ -1,6 +1,6 @@
 """Chooses each round's version of the model's state, and deletes those that no kept round names."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
 from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
 from gradientmail.core.run import Run
@@ -16,12 +16,18 @@ from gradientmail.features.model_state.fields import (
 from gradientmail.features.model_state.keys import BLOBS_STATES, parse_state_key
 from gradientmail.features.model_state.stored_state import newest_state, state_after
 
+type Records = Sequence[RoundRecord | None]
+
 
 class StateChoice:
     """The aggregator's part in sharing the model's state."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, whole_records: Callable[[Retention], Awaitable[Records]]
+    ) -> None:
+        """``whole_records`` reads the records of the rounds whose parameters are kept."""
         self._context = context
+        self._whole_records = whole_records
 
     def round_fields(self, collector: Collector) -> Fields:
         """Choose the version that the round's record names, among the merged snapshots' offers."""
@@ -45,21 +51,20 @@ class StateChoice:
         latest = context.poller.commit_log.latest
         if latest is not None and StateRound.of(latest).state is not None:
             keys = await context.exchange.keys(BLOBS_STATES)
-            await context.exchange.delete(await stale_states(context.run, retention, keys))
+            states = kept_states(context.run, await self._whole_records(retention))
+            await context.exchange.delete(_stale_states(states, keys))
 
 
-async def kept_states(run: Run, retention: Retention) -> set[StateRecord] | None:
-    """Return the states of all rounds whose whole model is kept; None if one is unreadable."""
-    records = [await retention.record(number) for number in sorted(await retention.whole_rounds())]
+def kept_states(run: Run, records: Records) -> set[StateRecord]:
+    """Return the run's first state and those of ``records``; none if a record is unreadable."""
+    if not all(records):
+        return set()
     named = (StateRound.of(record).state for record in records if record)
-    return (
-        set(filter(None, (StateManifest.of(run.manifest).state, *named))) if all(records) else None
-    )
+    return set(filter(None, (StateManifest.of(run.manifest).state, *named)))
 
 
-async def stale_states(run: Run, retention: Retention, keys: Iterable[str]) -> list[str]:
+def _stale_states(states: Collection[StateRecord], keys: Iterable[str]) -> list[str]:
     """Return the ``keys`` of states that no kept round names, and that no round can accept."""
-    states = await kept_states(run, retention) or ()
     newest = max((state.number for state in states), default=-1)
     needed = {state.payload.key for state in states}
     numbers = ((key, parse_state_key(key)) for key in keys if key not in needed)

@@ -113,8 +113,8 @@ class Collector:
             self.accepted[learner] = record
             return
         reason, detail = verdict
-        if record.may_come_later and reason == "missing":  # a former aggregator may yet upload it
-            del self._judged[learner]
+        if reason == "missing" and not self.context.run.storage.has_delta(record):
+            del self._judged[learner]  # its node may yet upload it
             self.context.poller.snapshots.forget(self.round, learner)
         # If another node has committed the round, a missing payload was garbage-collected.
         elif reason != "missing" or not await self.context.exchange.readable_round(self.round):
