@@ -18,7 +18,7 @@ ARGUMENTS = re.compile(r"^Args:\n( +.*\n?)+", re.MULTILINE)
 TRAINERS = re.compile(r"^## Trainers\n.*?(?=^## )", re.MULTILINE | re.DOTALL)
 ITEM = re.compile(r"^- `\w+`:.*\n(?: +.*\n)*", re.MULTILINE)
 ITEMS = re.compile(f"(?:{ITEM.pattern})+", re.MULTILINE)
-ELSEWHERE = {"Session": "[Options](options.md#session) explains the arguments.\n"}
+ELSEWHERE = {"Session": "[Options](options.md#session) lists and explains all arguments.\n"}
 """What stands in place of the arguments that ``tables.py`` writes into another page."""
 
 
@@ -88,6 +88,8 @@ def signature(found: griffe.Object) -> str:
     start = f"async {found.name}" if "async" in found.labels else found.name
     end = f" -> {found.returns}" if found.is_function and found.returns else ""
     listed = arguments(found.parameters)
+    if found.name in ELSEWHERE:
+        listed = [*listed[: listed.index("*") + 1], "..."]
     line = f"{start}({', '.join(listed)}){end}"
     if len(line) <= WIDTH:
         return line
