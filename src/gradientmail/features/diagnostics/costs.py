@@ -42,7 +42,7 @@ class Egress:
         self._run = run
         self._parts = costs_of(run.fragments, run.algorithm).parts
         self._cloud = cloud
-        self._may_warn = bool(cloud)
+        self._may_warn = True
         self._since = 0.0
         self._rounds = 0
         self._commit_bytes = 0

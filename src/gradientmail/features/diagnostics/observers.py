@@ -38,8 +38,8 @@ def observer(
         Solitude(settings.learner, mailbox),
         QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
         LeavingNotice(len(run.fragments), job),
-        Outliers(),
-        Egress(run, cloud),
+        *([Outliers()] if run.rules.guard else []),
+        *([Egress(run, cloud)] if cloud else []),
         Movement(len(run.fragments)),
         ProgressReporter(
             settings.learner,

@@ -47,7 +47,6 @@ class Description(NamedTuple):
     digest: str = ""
     losses: Callable[[], Sequence[float]] = tuple
     """Reads them on any thread, which may block."""
-    """Any thread may pass them to ``float``."""
     examples: tuple[int, ...] = ()
 
 

@@ -33,7 +33,6 @@ class Passes:
         """The number of the current pass."""
         self.position = 0
         """The number of the next batch."""
-        self.has_leapt = False
         self.is_used_up = False
         """Whether a pass was empty."""
         self.start = 0
@@ -87,7 +86,6 @@ class Passes:
         if (known := self._known) is not None:
             later = (wanted - known.start) // known.batches
             self._move_to(known.number + later, known.start + later * known.batches)
-            self.has_leapt = True
 
     def close(self) -> None:
         """Drop the current pass's iterator, which shuts down a loader's workers."""
