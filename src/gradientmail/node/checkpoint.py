@@ -23,6 +23,7 @@ from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.learner.shared_state import Version
 from gradientmail.core.run import Fragment, arrays_over
 from gradientmail.events import CheckpointOutdated, StateRestored
+from gradientmail.events.base import shown_names
 from gradientmail.features.job.counts import SavedCounts
 from gradientmail.features.job.trail import Footprint
 from gradientmail.node.learner import ExtendedLearner
@@ -346,9 +347,7 @@ _ANOTHER_RUN = (
 
 
 def _wrong_names(fault: str, names: set[str]) -> ValueError:
-    listed = ", ".join(sorted(map(repr, names))[:5])
-    if len(names) > 5:
-        listed += ", ..."
+    listed = shown_names(sorted(map(repr, names)), most=5)
     return ValueError(
         f"the state {fault}: {listed}; pass what state_dict() returned, unchanged. Save "
         "it whole, as torch.save does: torch.distributed.checkpoint loads only a part"

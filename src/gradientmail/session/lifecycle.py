@@ -185,10 +185,6 @@ class Lifecycle:
         self.check_open()
         self.has_block = True
 
-    def note_weights(self, *, are_commit: bool) -> None:
-        """Record whether the model of a closed session holds the last commit."""
-        self.holds_commit = are_commit
-
     # Joining
 
     def defer(self) -> None:

@@ -45,8 +45,7 @@ def ledger_in(mailbox: Mailbox | str | Path) -> JobLedger | None:
         if manifest is None:
             return None
         run = ExtendedRun(manifest)
-        commit_log = CommitLog(exchange, len(run.fragments))
-        await commit_log.find_end()
-        return run.ledger(commit_log.history.values())
+        commits = await commit_log(exchange, run)
+        return run.ledger(commits.history.values())
 
     return read_run(mailbox, read)

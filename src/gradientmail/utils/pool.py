@@ -111,8 +111,3 @@ def each_tensor[T](work: Callable[[TensorSpec], T], specs: Iterable[TensorSpec])
     for batch_results in spread(work_through, batches):
         results.update(batch_results)
     return {spec.name: results[spec.name] for spec in specs}
-
-
-def each_piece[T](work: Callable[[int, int], T], count: int) -> list[T]:
-    """Cut ``count`` elements into pieces, and return ``work(start, stop)`` for each piece."""
-    return spread(lambda start: work(start, min(start + PIECE, count)), range(0, count, PIECE))
