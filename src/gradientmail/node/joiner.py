@@ -429,7 +429,7 @@ class JobJoiner:
             gate.describe(run.algorithm)
         poller = await self._steps.read_records(run, self._listeners(run))
         ending = RunEnd(self._exchange, run, poller, self._settings.learner)
-        poller.ending = ending
+        poller.lifespan = ending
         self._guard.has_commit = lambda: poller.next_round > 0
         if gate is not None:
             await self._on_loop(gate.admit(self._exchange, run, poller, is_new=self._is_new))

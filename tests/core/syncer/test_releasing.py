@@ -103,7 +103,7 @@ class Round:
             # A collector looks at what it is given.
             poller=SimpleNamespace(
                 commit_log=CommitLog(self.exchange, 1),
-                ending=SimpleNamespace(ledger=self.run.ledger(())),
+                lifespan=SimpleNamespace(ledger=self.run.ledger(())),
             ),
             **dict.fromkeys(("measurements", "versions", "observe", "failures")),
             payloads=self.payloads,

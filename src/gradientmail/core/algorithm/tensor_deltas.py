@@ -124,7 +124,7 @@ class TensorDeltas:
         return self._pair_products or 0.0
 
     def _sum_two(self, factors: Sequence[float], out: Stored, chunk: Chunk) -> tuple[float, float]:
-        """Write a chunk of two deltas' sum. Return its squares, and its part of the products."""
+        """Sum a chunk of two deltas. Return its squares and its part of ``pair_products``."""
         first, second = self._nonzero
         x, y = map(chunk.read, self.tensors)
         [total] = weighted_sums((x, y), [factors])

@@ -26,7 +26,7 @@ LONGEST_SLEEP = 0.25
 
 
 class Due(NamedTuple):
-    """A node's count of steps, and its count of samples. The first to be reached counts."""
+    """A count of steps or, to end a job, of samples. Whichever a node reaches first is due."""
 
     step: float = NEVER
     tokens: float = NEVER

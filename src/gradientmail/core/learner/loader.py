@@ -35,7 +35,7 @@ class Loader:
         """Bring into memory what ``stage`` will read for this commit."""
 
     def stage(self, commits: Sequence[RoundRecord | None], stage: Stage) -> object:
-        """Return what ``write`` will find in ``Arrival.origin``. Runs on a worker thread.
+        """On a worker thread, return what is needed to keep later steps, for ``Arrival.origin``.
 
         ``commits`` are the fragment's since the one that the model holds, with None for each whose
         record is no longer known. ``stage`` copies arrays to the model's devices.

@@ -136,7 +136,7 @@ class SharedState:
     """
 
     wake: Callable[[], None]
-    """Notifies the background thread that ``outbox``, ``events`` or ``next_publish`` changed."""
+    """Must set ``Context.woken``, on the event loop, which then reads what the learner has left."""
     emit_here: Callable[[Event], object] | None = None
     """Runs the event callbacks on the calling thread."""
 

@@ -167,7 +167,7 @@ class Snapshots:
         self.post()
 
     def post(self) -> None:
-        """Post the pending snapshot. If Ctrl-C causes a second post, the publisher ignores it."""
+        """Hand the copied snapshot to the background thread. After Ctrl-C, it may be repeated."""
         outgoing = self._sending
         if outgoing is None:
             return

@@ -20,7 +20,7 @@ class DeltaSender:
     """Puts each pseudo-gradient into the mailbox. Used on the background thread."""
 
     async def prepare(self, context: Context, *, final: bool) -> None:
-        """Make way for the next pseudo-gradient. If it is ``final``, this node's commits wait.
+        """Before a ``final`` pseudo-gradient, keep this node from committing until it is sent.
 
         It is called before each one is computed, and whenever the ``Publisher`` wakes up.
         """

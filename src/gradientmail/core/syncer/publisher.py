@@ -120,7 +120,7 @@ class Publisher:
             await self._send(outgoing, sealed, delta)
 
         if not await retry_while_open(self._context, outgoing.round, attempt):
-            # only reports that the snapshot is late
+            # The round has closed. One more attempt uploads nothing, and reports the late snapshot.
             await self._context.attempt("publish", attempt, outgoing.round)
 
     async def _delta(self, outgoing: Outgoing) -> DeltaPayload | None:

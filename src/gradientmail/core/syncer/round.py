@@ -9,7 +9,7 @@ the last commit minus that copy, and then creates a small *snapshot record* that
 (``publisher.py``).
 
 The node that holds the newest claim on the round is the aggregator (``aggregation/election.py``).
-It *closes* the round, in the four stages of ``close_round``:
+It *closes* the round, and so is also called its closer, in the four stages of ``close_round``:
 
 1. **Collect.** It checks and downloads each snapshot as it appears. Once it has a quorum, it waits
    a grace period for the other live nodes (``aggregation/quorum.py``).
@@ -134,7 +134,7 @@ async def close_round(
     ours = record_of(collected, step, stored, parts.plugins)
     if not await parts.identity.confirm(commit_log.history.get(number - 1)):
         return  # the run was deleted
-    record = await context.poller.ending.commit(ours)
+    record = await context.poller.lifespan.commit(ours)
     if record is None:  # the run has ended before this round
         await context.exchange.delete(sorted(_payload_keys(ours)))
         return

@@ -12,7 +12,7 @@ from gradientmail.algorithm.run import ConfiguredRun
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.run import Run
-from gradientmail.core.syncer.polling.ending import Lifespan, RunPhase
+from gradientmail.core.syncer.polling.lifespan import Lifespan, RunPhase
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import ProtocolError
 from gradientmail.features.job.keys import END, out_among
@@ -145,6 +145,6 @@ class RunEnd(Lifespan):
 
 def ending_of(poller: RunPoller) -> RunEnd:
     """Return the ``RunEnd`` that was plugged into ``poller``."""
-    if not isinstance(poller.ending, RunEnd):
+    if not isinstance(poller.lifespan, RunEnd):
         raise TypeError("this poller knows nothing of the job")
-    return poller.ending
+    return poller.lifespan

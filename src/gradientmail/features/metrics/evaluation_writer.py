@@ -80,7 +80,7 @@ class EvaluationWriter:
         learner = self._context.learner
         poller = self._context.poller
         parts = (record.part_of(learner) for record in poller.commit_log.history.values())
-        return learner in poller.ending.excluded or any(
+        return learner in poller.lifespan.excluded or any(
             not part.merged_share for part in parts if part
         )
 

@@ -87,7 +87,7 @@ class Collector:
             (learner, raw)
             for learner, raw in sorted(self.context.poller.snapshots.of(self.round).items())
             if learner not in self.accepted and self._judged.get(learner) != raw
-            if learner not in self.context.poller.ending.excluded
+            if learner not in self.context.poller.lifespan.excluded
         ]
         await all_ended(self.take(learner, raw) for learner, raw in fresh)
         return bool(fresh)

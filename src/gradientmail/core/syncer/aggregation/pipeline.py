@@ -45,7 +45,7 @@ class Pipeline:
             if len(self._context.run.fragments) > 1:  # else the next round starts from this commit
                 self._poller.seek("next round", claim.round + 1)
                 self._ahead = asyncio.ensure_future(self._merge(RoundClaim(claim.round + 1, 1)))
-            commit = await anext(stages, None)
+            commit = await anext(stages, None)  # the rest of ``close_round``: store and record
         await self._begun.pop(claim.round).aclose()
         return commit if isinstance(commit, Commit) else None
 

@@ -88,7 +88,7 @@ class CommitLog:
         return True
 
     async def find_end(self) -> None:
-        """Like ``catch_up``, but also find the records after a missing one. Used when joining.
+        """Read up to the run's newest record, even if an earlier one is missing. For joining.
 
         It costs one more LIST. Raises ``ProtocolError`` if a fragment's newest record is gone.
         """

@@ -21,8 +21,8 @@ from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.polling.agenda import Agenda
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.polling.ending import Lifespan, RunPhase
 from gradientmail.core.syncer.polling.identity import RunIdentity
+from gradientmail.core.syncer.polling.lifespan import Lifespan, RunPhase
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.polling.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
 from gradientmail.core.syncer.settings import Settings
@@ -78,7 +78,7 @@ class RunPoller:
         self.snapshots = FoundSnapshots(
             exchange, self.commit_log, self.roster, settings.learner, self.changed
         )
-        self.ending = Lifespan(exchange)
+        self.lifespan = Lifespan(exchange)
         """Replace it, if at all, before the leases are first listed."""
         self.on_leases: list[Callable[[Sequence[str]], None]] = []
         """Each is called with the keys under ``leases/`` whenever they are listed."""
@@ -116,7 +116,9 @@ class RunPoller:
     @property
     def stands_by(self) -> bool:
         """Whether the run has ended for this node, so that it must neither publish nor merge."""
-        return self._settings.learner in self.ending.excluded or self.ending.phase is RunPhase.OVER
+        return (
+            self._settings.learner in self.lifespan.excluded or self.lifespan.phase is RunPhase.OVER
+        )
 
     @property
     def is_aggregator(self) -> bool:
@@ -155,7 +157,7 @@ class RunPoller:
         """Whether the last round merged this node's snapshot, so that the next will wait for it."""
         return (
             self.commit_log.merges(self._settings.learner)
-            and self.ending.phase is RunPhase.TRAINING
+            and self.lifespan.phase is RunPhase.TRAINING
         )
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
@@ -261,7 +263,7 @@ class RunPoller:
         self._update_roster()
 
     def _update_roster(self) -> None:
-        if self.roster.update(self.ending.excluded):
+        if self.roster.update(self.lifespan.excluded):
             self.changed.set()
         self.listeners.observe(LeasesRead(self.roster.present))
 
@@ -357,7 +359,7 @@ class RunPoller:
         self.shortest_poll = max(least, for_latency)
 
     async def _poll_leases_and_snapshots(self) -> None:
-        await self.ending.poll()
+        await self.lifespan.poll()
         now = self._clock.now()
         if now > self.roster.next_expiry or polls.are_leases_due(
             self._commit_times,
@@ -408,7 +410,7 @@ class RunPoller:
         self.roster.observe_round(record)
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())
-            self.listeners.observe(RoundRead(record, self.roster.present, self.ending.excluded))
+            self.listeners.observe(RoundRead(record, self.roster.present, self.lifespan.excluded))
         for listener in self.on_record:
             listener(record)
         self._poll_now.set()
