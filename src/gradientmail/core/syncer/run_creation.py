@@ -204,7 +204,8 @@ class InitialUpload:
             return self._sealed[index]
         unsealed = PayloadBuffer(self._draft.buffers[index], self._draft.fragments[index].theta)
         sealed = await seal_initial(self._payloads, index, unsealed)
-        if sealed.stored is sealed.buffer:  # compressed copies would add up to a second model
+        # Large compressed copies would add up to a second model.
+        if sealed.stored is sealed.buffer or sealed.stored.nbytes < 2**20:
             self._sealed[index] = sealed
         return sealed
 
