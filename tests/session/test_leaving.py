@@ -305,7 +305,7 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         train_until(session, ours, 5)
         sent = session._worker.learner.snapshots.last_round  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
-        until(lambda: other._worker.syncer.fetcher._left_out)
+        until(lambda: other._worker.syncer.fetcher._skipped)
         damaged = not mended
         if mended:
             other.close()

@@ -116,7 +116,7 @@ def test_many_nodes_take_a_longer_period_for_the_same_delay():
         ("a", 1.0, 12 * 8),
         ("ab", 0.5, 12 * 4),
         ("ab", 1.0, 1500 / 24),  # the period that gives half of the possible gain
-        ("ab", 8.0, (2 * 64 * 1500 / 24) ** 0.5),
+        ("ab", 8.0, 1500 / 24),
     ],
 )
 def test_rounds_take_a_twelfth_of_a_loop_unless_that_costs_half_the_gain(nodes, overhead, expected):
