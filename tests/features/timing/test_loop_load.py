@@ -33,7 +33,7 @@ def test_a_loop_that_waits_for_a_core_loses_the_same_share_however_busy_the_host
     for step in range(6):
         wall = loops_per_core * step
         load = meter.mark(step, in_step=0, wall=wall, cpu=0.9 * step, queued=wall - 0.9 * step)
-    assert load.stall(0.1) / loops_per_core == pytest.approx(0.1 / 0.9)
+    assert load.stall(0.1 * loops_per_core) / loops_per_core == pytest.approx(0.1)
 
 
 def test_the_cpu_time_of_requests_counts_as_background_work():

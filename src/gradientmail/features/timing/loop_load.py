@@ -29,8 +29,6 @@ class LoopLoad(NamedTuple):
     """The time in which the thread does not compute, for whatever reason."""
     busy_share: float = 0.0
     """The share of its time in which the thread computes, or waits for a core."""
-    crowding: float = 1.0
-    """The time that the thread needs for a second of computing. It is above 1 on a busy host."""
 
     def stall(self, background_seconds: float) -> float:
         """Return the time in which the other threads' work on a round keeps the loop from its own.
@@ -38,8 +36,7 @@ class LoopLoad(NamedTuple):
         That work costs nothing if the loop never stalls, or if it mostly waits anyway, as for a
         GPU.
         """
-        background = self.crowding * max(background_seconds, 0.0)
-        return self.busy_share * min(self.stalled_seconds, background)
+        return self.busy_share * min(self.stalled_seconds, max(background_seconds, 0.0))
 
     def overhead(self, background_seconds: float) -> float:
         """Return the time that a round costs the loop, given the other threads' work on it."""
@@ -94,7 +91,6 @@ def _load_between(before: _Totals, after: _Totals) -> LoopLoad:
         copy_seconds=(after.in_step - before.in_step) / rounds,
         stalled_seconds=(wall - cpu) / rounds,
         busy_share=(cpu + queued) / wall,
-        crowding=1 + queued / cpu if cpu else 1.0,
     )
 
 

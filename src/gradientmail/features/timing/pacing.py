@@ -63,10 +63,13 @@ class SpeedReport:
         }
         if not self._weighs_costs:
             return speeds
+        work = context.measurements.worker.per_round
+        # On a busy host, that work lasts longer than its CPU time, and so does what it displaces.
+        background = max(self._costs.background_seconds, work)
         return speeds | {
             "poll_seconds": context.poller.shortest_poll,
-            "copy_seconds": self._costs.load.overhead(self._costs.background_seconds),
-            "work_seconds": context.measurements.worker.per_round,
+            "copy_seconds": self._costs.load.overhead(background),
+            "work_seconds": work,
         }
 
 
