@@ -163,6 +163,7 @@ def test_a_node_that_waits_for_its_quota_repeats_nothing_and_says_why(
             is_used_up.set()
             threading.Timer(20 * TIMEOUT, renew).start()
 
-    assert train(tmp_path, after_step=after_step, read=read) == Counter(range(EXAMPLES))
+    counts = train(tmp_path, after_step=after_step, read=read, max_requests_per_minute=10**6)
+    assert counts == Counter(range(EXAMPLES))
     assert read_meanwhile[0] < EXAMPLES / 2
     assert "quota" in caplog.text
