@@ -22,7 +22,7 @@ from gradientmail.session.loop.rates import kind_of, scale_rates
 
 SLOW_INTERVALS = 10
 """A slow link leaves a job about this many sync intervals."""
-UPLOADS = 2.2
+UPLOADS = 1.6
 """On such a link, a sync interval lasts about this many uploads of the model in 4 bits."""
 PUBLISHED_STEPS = 4
 """The sync interval of the published design on a fast link. The default there is about the same."""
