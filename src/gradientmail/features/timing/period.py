@@ -252,10 +252,20 @@ def choose(
     counted = [learner for learner in needed if needed[learner] <= longest_allowed]
     counted.sort(key=lambda learner: (needed[learner], learner))
     if is_adaptive:
-        # The objective overrates short periods, so no learner is left out for them.
-        tolerated = max(TOLERATED_STEPS * min(length / SHORTEST_RUN, 1), AMPLE_STEPS)
-        at_least = {learner: max(needed[learner], tolerated * quickest_step) for learner in counted}
-        counted = _worth_waiting_for(at_least, speeds, halving_period, out)
+
+        def worth_it(least_steps: float) -> list[str]:
+            at_least = {each: max(needed[each], least_steps * quickest_step) for each in counted}
+            return _worth_waiting_for(at_least, speeds, halving_period, out)
+
+        # The objective overrates short periods, so no learner is left out for them. One that only
+        # has slow steps needs less tolerance, since it still joins the rounds that it reaches.
+        in_any_case = worth_it(AMPLE_STEPS)
+        tolerated = worth_it(max(TOLERATED_STEPS * min(length / SHORTEST_RUN, 1), AMPLE_STEPS))
+        counted = [
+            each
+            for each in tolerated
+            if each in in_any_case or max(own_limits[each]).cause != "steps"
+        ]
     learning = (*prices, *(limit for learner in counted for limit in own_limits[learner]))
     for_delay = 0.0
     if is_adaptive:
