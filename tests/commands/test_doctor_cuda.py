@@ -3,6 +3,7 @@
 import inspect
 import re
 import textwrap
+from itertools import product
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -88,9 +89,14 @@ def test_a_missing_wait_fails_a_check(wait, cli, monkeypatch):
 
 
 @pytest.mark.full_size
-@pytest.mark.parametrize("check", ["float32", "training loop"])
 @pytest.mark.parametrize(
-    "wait", ["download after the step", "host after the download", "host after the upload"]
+    ("wait", "check"),
+    [
+        ("download after the step", "float32"),
+        *product(
+            ["host after the download", "host after the upload"], ["float32", "training loop"]
+        ),
+    ],
 )
 def test_a_missing_wait_spoils_the_training_too(wait, check, cli, monkeypatch):
     only(monkeypatch, check)

@@ -19,7 +19,7 @@ from tests.simulator.store import Connection
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merging.scaled import ScaledMerge
 from gradientmail.arithmetic.operations import squares_of_each
-from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.merge import Merge, contribution_weight
 from gradientmail.core.algorithm.merge_rules import WeightedMean
 from gradientmail.core.exchange import layout, payload_cache
 from gradientmail.core.exchange.lease import Lease
@@ -145,6 +145,10 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     original = ExtendedRun.weight
     monkeypatch.setattr(
         ExtendedRun, "weight", lambda *counts, **how: original(*counts, **how) or 1.0
+    )
+    monkeypatch.setattr(
+        "gradientmail.core.syncer.aggregation.round_record.contribution_weight",
+        lambda *counts: contribution_weight(*counts) or 1.0,
     )
     monkeypatch.setattr(
         "gradientmail.features.timing.controller.capacity_of",

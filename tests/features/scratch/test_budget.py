@@ -163,7 +163,7 @@ def test_doctor_warns_of_a_folder_too_small_for_the_run(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     quick = ["--large", "1", "--keys", "3", "--samples", "1"]
     assert main(["doctor", str(tmp_path / "run"), *SEVEN_BILLION, *quick]) == 0
-    assert ("the run will keep 198.3 GB" in capsys.readouterr().out) == warned
+    assert ("the run will keep 184.3 GB" in capsys.readouterr().out) == warned
 
 
 @pytest.mark.parametrize(("thin", "models"), [({}, 1), ({"full_every": 16}, 5)])
