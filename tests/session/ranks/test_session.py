@@ -32,8 +32,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 import gradientmail as gm
 from gradientmail import events
+from gradientmail.core.learner.due import SnapshotTimer
 from gradientmail.features.job.keys import stop_key
-from gradientmail.features.timing.fields import Period
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.ranks.leader import steps_to_collective
@@ -190,7 +190,7 @@ def test_samples_are_summed_and_metrics_averaged(tmp_path):
 def measured_in_bursts(folder):
     algorithm = lockstep(fragments=3, in_flight=3)
     with (
-        patch.object(Period, "shares_step", lambda _, number, fragments: number % fragments > 0),
+        patch.object(SnapshotTimer, "shares_step", lambda _, number: number % 3 > 0),
         gm.Session(zeros(), folder, algorithm=algorithm, **QUICK) as session,
     ):
         while session.rounds_seen < 5:
