@@ -22,14 +22,17 @@ sys.slow, computing = SlowToFree(), threading.Event()
 """
 # The whole merge would outlast the wait at exit, so it has to stop between two tensors.
 MERGING = """
-class Slow(gm.backend.TorchBackend):
-    def sum_of_squares(self, x):
-        compute(1.5)
-        return super().sum_of_squares(x)
+backend = gm.backend.TorchBackend()
 
+class Slow(type(backend.device)):
+    def encode_f4(self, values):
+        compute(1.5)
+        return super().encode_f4(values)
+
+backend.device = Slow()
 model = torch.nn.ParameterList([torch.zeros(2) for _ in range(100)])
 algorithm = gm.DiLoCo(1, 1, delta_dtype="F4")
-with gm.Session(model, gm.MemoryMailbox(), backend=Slow(), algorithm=algorithm) as session:
+with gm.Session(model, gm.MemoryMailbox(), backend=backend, algorithm=algorithm) as session:
     session.step(samples=1)
     assert computing.wait(60)
     sys.exit(3)
