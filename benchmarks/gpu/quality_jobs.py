@@ -58,7 +58,8 @@ def train(job: Job) -> Result:
     if job.method in ("nodes", "published"):
         training, figures = run_virtual(_Fleet(job).train)
     else:
-        training, figures = _train_alone(job), {}
+        training = _train_alone(job)
+        figures = {}
     if job.saves_to:
         torch.save(training.model.state_dict(), job.saves_to)
     loss = training.held_out_loss()
