@@ -283,6 +283,10 @@ class Lifecycle:
         if self._is_terminated and self._failure is None:
             launch.exit_unless_expected(self.worker.run_state.signal, self._signals)
 
+    def note_weights(self, *, are_commit: bool) -> None:
+        """After leaving, record whether the model has the run's last commit."""
+        self.holds_commit = are_commit
+
     @property
     def _is_terminated(self) -> bool:
         if not self.added_signals:

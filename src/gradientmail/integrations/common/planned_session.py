@@ -127,7 +127,7 @@ class PlannedSession(Session):
 
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""
-        self._lifecycle.holds_commit = are_commit
+        self._lifecycle.note_weights(are_commit=are_commit)
 
 
 def statement_of(job: Job, plan: JobPlan, fingerprint: Fingerprinting | None = None) -> Statement:
