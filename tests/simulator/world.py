@@ -215,7 +215,7 @@ class SimulatedNode:
             await self._wait(0.25)
             self.learner.note_wait(self.clock.now() - began)
             self.learner.take_news()
-        if self.learner.brake.least_seconds:
+        if self.learner.brake.is_on:
             await self.clock.sleep(self.learner.brake.pause(self.learner.counts.step))
 
     async def close(self, reason: StopReason = StopReason.PROGRAM) -> tuple[int, ...]:

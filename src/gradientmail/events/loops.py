@@ -55,9 +55,9 @@ class StepsSlowed(Event):
 
     def __str__(self) -> str:
         return (
-            f"each step now lasts at least {self.step_seconds:.2g} s. The merges are slow beside "
+            f"steps now wait, for up to {self.step_seconds:.2g} s each. The merges are slow beside "
             "this job's length, and too few sync intervals would give a worse model. To train at "
-            "full speed anyway, pass algorithm=gm.DiLoCo.auto(sync_every=16, adaptive=True)"
+            "full speed anyway, start a new run with DiLoCo.auto(sync_every=16, adaptive=True)"
         )
 
 

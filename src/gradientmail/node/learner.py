@@ -145,9 +145,7 @@ class ExtendedLearner(Learner):
         if self._blocks:
             self._wait_while(self.must_wait)
             while (
-                self.may_wait
-                and self.brake.least_seconds
-                and (pause := self.brake.pause(self.counts.step))
+                self.may_wait and self.brake.is_on and (pause := self.brake.pause(self.counts.step))
             ):
                 self.await_news(pause)
         self.job_end.overrun.check(self.counts.step)
@@ -176,7 +174,7 @@ class ExtendedLearner(Learner):
             seconds = self.step_time.seconds or math.inf
             queued = max(int(QUEUED_SECONDS / seconds), FEWEST_QUEUED)
             step = min(step, self.counts.step + queued)
-        if self.brake.least_seconds:
+        if self.brake.is_on:
             step = min(step, self.counts.step + 1)
         return Due(step, self.job_end.due_tokens())
 

@@ -297,27 +297,59 @@ def test_rounds_take_a_twelfth_unless_the_job_has_too_few_periods(length, overhe
     assert choice.limit.seconds == pytest.approx(expected)
 
 
+def slow_mergers(seconds, upload=1e-3, options=OPEN):
+    """Two nodes whose merges last so long, in a job of 600 steps that take a second each."""
+
+    async def slowly(work, /, *args, **kwargs):
+        if work is compute:
+            await asyncio.sleep(fleet.merge_seconds)
+        return work(*args, **kwargs)
+
+    fleet = Fleet(link(upload), link(upload), options=replace(options, total_samples=600 * 8))
+    fleet.merge_seconds = seconds
+    for node in fleet.nodes:
+        node.offload = slowly
+    return fleet
+
+
 @pytest.mark.parametrize(
     ("options", "upload", "is_slowed"),
     [(OPEN, 1e-3, True), (THIN, 1e-3, False), (OPEN, 30.0, False)],
     ids=["by default", "with the advice", "beside a slower link"],
 )
 def test_steps_wait_if_slow_merges_would_leave_a_job_few_periods(options, upload, is_slowed):
-    async def slowly(work, /, *args, **kwargs):
-        if work is compute:
-            await asyncio.sleep(10)
-        return work(*args, **kwargs)
+    fleet = slow_mergers(5, upload, options)
+    periods = len(fleet.run(5000, train=lambda node: node.train(300))) / 4
+    assert 20 < periods < 28 if is_slowed else periods < 16
+    assert len(fleet.heard(events.StepsSlowed)) == 2 * is_slowed
+
+
+def test_waiting_steps_never_make_the_nodes_slower_than_one_machine():
+    durations = []
 
     async def train(node):
+        began = node.clock.now()
         await node.train(300)
+        durations.append(node.clock.now() - began)
 
-    options = replace(options, total_samples=2 * 300 * 8)
-    fleet = Fleet(link(upload), link(upload), options=options)
-    for node in fleet.nodes:
-        node.offload = slowly
-    periods = len(fleet.run(5000, train=train)) / 4
-    assert 20 < periods < 28 if is_slowed else periods < 10
-    assert len(fleet.heard(events.StepsSlowed)) == 2 * is_slowed
+    slow_mergers(20).run(5000, train=train)
+    assert len(durations) == 2
+    assert all(450 < seconds <= 601 for seconds in durations)
+
+
+def test_steps_do_not_wait_while_nobody_merges():
+    fleet = slow_mergers(5)
+    durations = []
+
+    async def train(node):
+        for fleet.merge_seconds in (5, 10_000, 10_000):
+            began = node.clock.now()
+            await node.train(60)
+            durations.append((node.clock.now() - began) / 60)
+
+    fleet.run(5000, train=train)
+    assert min(durations[:2]) > 1.3
+    assert durations[4:] == pytest.approx([1, 1])
 
 
 @pytest.mark.parametrize(
