@@ -13,7 +13,7 @@ import gradientmail as gm
 from fine_tuning.tasks import Task
 from fine_tuning.trainer import Trainer, shuffled_rows
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 
 KILLED_AT = 0.3
 """With a preemption, the first node is killed once the run has made this share of its steps."""
@@ -68,7 +68,7 @@ class SharedJob:
             samples=task.batch,
             average_buffers=any("running_mean" in name for name in trainer.model.state_dict()),
             scales_rate=fleet.scales_rate,
-            optimizer=kind_of([trainer.optimizer]) if fleet.scales_rate else None,
+            optimizer=facts_of([trainer.optimizer]) if fleet.scales_rate else None,
         )
         link = self._store.view(Connection(latency_seconds=0.03))
         node = SimulatedNode(

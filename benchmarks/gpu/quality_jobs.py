@@ -18,7 +18,7 @@ import gradientmail as gm
 from gpu.task import Result, Task
 from gpu.training import Training
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 
 SLOW_INTERVALS = 10
 """A slow link leaves a job about this many sync intervals."""
@@ -110,7 +110,7 @@ class _Fleet:
             lambda *_: training.step(),
             step_seconds=1 + 0.002 * index,
             samples=self._job.task.batch,
-            optimizer=kind_of(training.optimizers),
+            optimizer=facts_of(training.optimizers),
         )
         settings = ExtendedSettings(
             f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=self._job.is_slow

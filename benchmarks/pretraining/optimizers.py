@@ -25,7 +25,7 @@ from torch.amp import GradScaler
 
 import gradientmail as gm
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 from pretraining import FRAGMENTS
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
@@ -95,8 +95,8 @@ async def together(args: argparse.Namespace) -> float:
     nodes = []
     for index, trainer in enumerate(trainers):
         seconds = STEP_SECONDS * (1 + 0.001 * index)
-        kind = kind_of(trainer.optimizers.values())
-        training = Training(trainer.model, trainer.step, seconds, BATCH, optimizer=kind)
+        facts = facts_of(trainer.optimizers.values())
+        training = Training(trainer.model, trainer.step, seconds, BATCH, optimizer=facts)
         link = store.view(Connection(latency_seconds=0.03))
         nodes.append(
             SimulatedNode(link, ExtendedSettings(f"node-{index}"), algorithm, training, index)

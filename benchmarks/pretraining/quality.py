@@ -25,7 +25,7 @@ from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 from pretraining import FRAGMENTS
 from pretraining.stack import Stack
 
@@ -88,7 +88,7 @@ async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
             lambda _, step: lockstep.step(step),
             STEP_SECONDS,
             BATCH,
-            optimizer=kind_of([optimizer]),
+            optimizer=facts_of([optimizer]),
         )
         link = store.view(Connection(latency_seconds=0.01))
         settings = ExtendedSettings(f"node-{index}")

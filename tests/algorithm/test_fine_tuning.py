@@ -126,6 +126,56 @@ def test_a_fine_tuning_is_not_flattened_and_makes_up_for_its_steps(kind, cut):
     assert (run.merge, run.rate_factor) == expected
 
 
+def adam(rate, last=None):
+    """Return a function that makes Adam. The model's last tensor may have a rate of its own."""
+
+    def new(model):
+        *body, head = (weight for weight in model.parameters() if weight.requires_grad)
+        return torch.optim.AdamW([{"params": body}, {"params": [head], "lr": last or rate}], rate)
+
+    return new
+
+
+def warming_up(model):
+    optimizer = adam(1e-2)(model)
+    torch.optim.lr_scheduler.LinearLR(optimizer, 1e-3)
+    return optimizer
+
+
+def with_small_weights():
+    model = trained()
+    for weight in model.parameters():
+        weight.data /= 10
+    return model
+
+
+RATES = {
+    "high": (trained, adam(1e-2), {}, True),
+    "high after a warmup": (trained, warming_up, {}, True),
+    "high for small weights": (with_small_weights, adam(3e-4), {}, True),
+    "usual": (trained, adam(3e-4), {}, False),
+    "high only for the head": (trained, adam(1e-5, last=1e-2), {}, False),
+    "adapters": (adapted, adam(0.1), {}, False),
+    "a projector": (projector, adam(0.1), {}, False),
+    "not Adam": (trained, lambda model: torch.optim.RMSprop(model.parameters()), {}, False),
+    "stated": (trained, adam(1e-2), {"fine_tuning": True}, False),
+}
+
+
+@pytest.mark.parametrize("case", RATES)
+def test_a_whole_model_at_a_high_rate_of_adam_is_not_summed(case):
+    new_model, new_optimizer, options, is_high = RATES[case]
+    model = new_model()
+    algorithm = gm.DiLoCo.auto(total_samples=1000, **options)
+    session = gm.Session(
+        model, gm.MemoryMailbox(), optimizer=new_optimizer(model), algorithm=algorithm, **QUICK
+    )
+    run = session.algorithm
+    session.close()
+    expected = (gm.Spectral(), "measured", 0.5) if is_high else (gm.Sum(), "sqrt", 0.9)
+    assert (run.merge, run.rate_factor, run.outer_momentum) == expected
+
+
 @pytest.mark.parametrize(("new_model", "is_fine_tuning"), [(network, True), (adapted, False)])
 def test_one_argument_sets_the_kind_of_job_which_is_logged_but_not_stored(
     new_model, is_fine_tuning, tmp_path

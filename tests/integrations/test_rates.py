@@ -21,7 +21,7 @@ from tests.integrations.test_run import launch  # noqa: F401
 import gradientmail as gm
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.transformers import GradientMailCallback
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 
 DOUBLED = replace(EVERY_STEP, rate_factor=2, outer_momentum=0, outer_lr=1, guard=False)
 
@@ -166,7 +166,7 @@ def test_a_wrapper_without_hooks_trains_at_its_own_rate():
         scale_rates(wrapper, lambda: 2, undo)
         wrapper.step()
     assert weight.item() == -0.5
-    assert kind_of([wrapper]) is None
+    assert facts_of([wrapper]) is None
 
 
 @pytest.mark.parametrize("nesterov", [False, True])

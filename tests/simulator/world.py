@@ -18,7 +18,7 @@ from typing import override
 from tests.simulator.vector import Vector, VectorBackend
 from tests.simulator.virtual_time import VirtualClock
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
@@ -61,8 +61,8 @@ class Training:
     """Whether to average buffers, like a session's ``buffers="average"``."""
     scales_rate: bool = True
     """Whether ``change`` multiplies its learning rate by the learner's ``rate_factor``."""
-    optimizer: OptimizerKind | None = None
-    """The kind of optimizer, if ``change`` also applies the learner's ``momentum_power``."""
+    optimizer: OptimizerFacts | None = None
+    """The optimizer, if ``change`` also applies the learner's ``momentum_power``."""
 
 
 class _NoticingSharedState(ExtendedSharedState):

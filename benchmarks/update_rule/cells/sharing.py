@@ -11,7 +11,7 @@ from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
 from gradientmail.node.settings import ExtendedSettings
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 from update_rule.cells.scripts import SETUPS, Script, Trainer
 
 MODEL_BYTES = 80_000
@@ -47,7 +47,7 @@ def train_together(
             step_seconds=1 + 0.002 * index,
             samples=batch,
             scales_rate=bool(adjusted),
-            optimizer=kind_of(adjusted),
+            optimizer=facts_of(adjusted),
         )
         settings = ExtendedSettings(
             f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=is_slow

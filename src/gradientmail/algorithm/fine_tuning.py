@@ -9,9 +9,8 @@ most 2.
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from random import Random
-from statistics import fmean
+from statistics import fmean, median
 
 from gradientmail.algorithm.merging.spectral import matrix_shape
 from gradientmail.arithmetic.chunks import each_chunk
@@ -45,23 +44,49 @@ SIGMAS = 6
 TRAINED = 0.25
 """Over this share of the matrices must be correlated, since a new model may have a table of sines.
 In published language, speech and image models, more than half are."""
+HIGH_RATE = 0.01
+"""Adam's learning rate is high from this share of a typical weight on. In benchmarks, ``Sum`` wins
+at 0.006 and loses at 0.013."""
 
 
 def is_fine_tuning(device: Device, tensors: Mapping[TensorSpec, Stored], frozen: int) -> bool:
     """Whether a run of these tensors and slices, plus ``frozen`` weights, is a fine-tuning job."""
-    matrices = [spec for spec in whole_schema(tensors) if min(matrix_shape(spec.shape)) >= FEWEST]
-    is_trained = partial(_is_trained, device, tensors)
-    if frozen:
-        largest = sorted(matrices, key=lambda matrix: matrix.count)[-UNFROZEN:]
-        of_base = sum(matrix.count for matrix in largest if is_trained(matrix))
-        added = sum(spec.count for spec in tensors) - of_base
-        if frozen > FROZEN * added and _are_adapters(device, tensors):
-            return True
-        if frozen > HEAD_FROZEN * added and _is_head(matrices):
-            return True
-    sample = Random(0).sample(matrices, min(len(matrices), MATRICES))
-    verdicts = [verdict for verdict in map(is_trained, sample) if verdict is not None]
+    if _has_frozen_base(device, tensors, frozen):
+        return True
+    found = (_is_trained(device, tensors, matrix) for matrix in _sample(tensors))
+    verdicts = [verdict for verdict in found if verdict is not None]
     return sum(verdicts) > TRAINED * len(verdicts)
+
+
+def is_high_rate(
+    device: Device, tensors: Mapping[TensorSpec, Stored], frozen: int, adam_rate: float
+) -> bool:
+    """Whether Adam moves a whole model as fast as in pretraining. Adapters always move far."""
+    rows = [next(_rows(device, tensors, matrix)) for matrix in _sample(tensors)]
+    typical = median([math.hypot(*row) / math.sqrt(len(row)) for row in rows] or [math.inf])
+    return adam_rate > HIGH_RATE * typical and not _has_frozen_base(device, tensors, frozen)
+
+
+def _matrices(tensors: Mapping[TensorSpec, Stored]) -> list[TensorSpec]:
+    return [spec for spec in whole_schema(tensors) if min(matrix_shape(spec.shape)) >= FEWEST]
+
+
+def _sample(tensors: Mapping[TensorSpec, Stored]) -> list[TensorSpec]:
+    matrices = _matrices(tensors)
+    return Random(0).sample(matrices, min(len(matrices), MATRICES))
+
+
+def _has_frozen_base(device: Device, tensors: Mapping[TensorSpec, Stored], frozen: int) -> bool:
+    """Whether the tensors are adapters or a head beside so many ``frozen`` weights."""
+    if not frozen:
+        return False
+    matrices = _matrices(tensors)
+    largest = sorted(matrices, key=lambda matrix: matrix.count)[-UNFROZEN:]
+    of_base = sum(matrix.count for matrix in largest if _is_trained(device, tensors, matrix))
+    added = sum(spec.count for spec in tensors) - of_base
+    if frozen > FROZEN * added and _are_adapters(device, tensors):
+        return True
+    return frozen > HEAD_FROZEN * added and _is_head(matrices)
 
 
 def _is_trained(

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.errors import MissingExtra, TrainingIncomplete
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
@@ -337,7 +338,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._mailbox,
             options,
             plan,
-            optimizer_kind="ordinary" if may_scale else None,
+            optimizer_facts=OptimizerFacts("ordinary") if may_scale else None,
             statement=planned_session.statement_of(job, plan, fingerprint),
         )
         self.session = session

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.features.job.fields import Unit
 
 
@@ -17,7 +17,7 @@ class Counting:
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
     total: int | None = None
     """The job's length, which a new run gets unless its options have one."""
-    optimizer: OptimizerKind | None = None
-    """The kind of the optimizer, if the session can adjust it."""
+    optimizer: OptimizerFacts | None = None
+    """None if the session cannot adjust the optimizer."""
     best: tuple[str, str] | None = None
     """The trainer's own ``best_metric`` and ``best_mode``."""

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.algorithm.fine_tuning import is_fine_tuning, is_high_rate
 from gradientmail.algorithm.older_versions import OLDER_MODELS
 from gradientmail.algorithm.rules import rules_of
 from gradientmail.algorithm.run import cut_into_fragments
@@ -354,15 +354,19 @@ class JobJoiner:
             self._emit(MailboxCaution(subject="address", detail=detail, advice=advice))
         asked = self._wanted or DiLoCo.auto()
         kind = asked.fine_tuning
+        counting = self._request.counting
+        optimizer, adam_rate = counting.optimizer or (None, 0.0)
         if kind is None and asked.automatic is not None:
             tensors: dict[TensorSpec, Stored] = {}
             for fragment, buffer in zip(fragments, buffers, strict=True):
                 by_name = fragment.theta_in(PayloadBuffer(buffer, fragment.theta))
                 tensors |= {spec: by_name[spec.name] for spec in fragment.specs}
             device = self._backend.default_device()
-            kind = is_fine_tuning(device, tensors, parameters.frozen_weights())
-        counting = self._request.counting
-        job = JobKind(bool(kind), counting.shares_steps, counting.optimizer, counting.total)
+            frozen = parameters.frozen_weights()
+            kind = is_fine_tuning(device, tensors, frozen)
+            if kind and adam_rate and is_high_rate(device, tensors, frozen, adam_rate):
+                optimizer = "high_rate_adam"
+        job = JobKind(bool(kind), counting.shares_steps, optimizer, counting.total)
         algorithm = options_for(parameters, asked, job)
         if counting.best and algorithm.best_metric is None and rules_of(algorithm).keep_every != 0:
             metric, mode = counting.best

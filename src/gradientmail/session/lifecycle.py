@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import (
     LearnerReplaced,
@@ -72,7 +72,7 @@ class Driver(NamedTuple):
     plan: JobPlan | None = None
     """The plan of a run that this session creates."""
     optimizers: Sequence[object] = ()
-    optimizer_kind: OptimizerKind | None = None
+    optimizer_facts: OptimizerFacts | None = None
     """Set by a driver that applies ``momentum_power``."""
     reset_state: Callable[[], None] | None = None
     """After a NaN, resets what the driver keeps besides the model and the ``optimizers``."""
@@ -404,7 +404,7 @@ def _with_driver(arguments: SessionArguments, driver: Driver) -> SessionArgument
     counting = arguments.counting
     if driver.plan is not None:
         counting = driver.plan.counting(arguments.algorithm)
-    counting = replace(counting, optimizer=driver.optimizer_kind)
+    counting = replace(counting, optimizer=driver.optimizer_facts)
     binding = arguments.binding._replace(optimizers=tuple(driver.optimizers))
     arguments = replace(arguments, counting=counting, binding=binding, statement=driver.statement)
     if driver.reset_state is None or not arguments.options["recover_from_nan"]:

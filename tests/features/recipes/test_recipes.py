@@ -13,7 +13,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import JobKind, for_size
+from gradientmail.algorithm.auto import JobKind, OptimizerFacts, for_size
 from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.errors import ProtocolError
@@ -35,7 +35,7 @@ class Job:
     """Nodes whose steps add ``move(values)`` and ``noise`` to two matrices, at the run's factor."""
 
     def __init__(self, move, *, nodes=4, steps=48, noise=0.0, passes=0, scales=True, **options):
-        self._optimizer = options.pop("optimizer", "ordinary")
+        self._optimizer = OptimizerFacts(options.pop("optimizer", "ordinary"))
         algorithm = options.pop("algorithm", None)
         total = 8 * nodes * steps
         self.world = World(algorithm or gm.DiLoCo.auto(total_samples=total, **TIMING | options))
@@ -256,7 +256,7 @@ def test_a_fragment_of_a_few_elements_does_not_outvote_a_large_one(fine_tuning):
     for name in "abcd":
         model = {"weight": np.zeros((8, 32), np.float32), "bias": np.zeros(2, np.float32)}
         node = world.node(name, model=model, change=change)
-        node.training = replace(node.training, optimizer="ordinary")
+        node.training = replace(node.training, optimizer=OptimizerFacts("ordinary"))
     run_virtual(lambda: train_together(world.nodes, 48))
     found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
     records = [ExtendedRound.from_bytes(data) for data in found if data != SEAL]
@@ -286,6 +286,7 @@ def created(options, *, is_fine_tuning=False, optimizer="ordinary"):
         (False, None, Pretraining, None),
         (True, "ordinary", FineTuning, None),
         (True, "high_rate_sgd", Pretraining, None),
+        (True, "high_rate_adam", Pretraining, True),
         (True, None, FineTuning, None),
     ],
 )

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
 
@@ -178,7 +178,7 @@ def test_sgd_is_recognized_inside_a_zero_redundancy_optimizer(tmp_path):
     plain = partial(SGD, lr=0.02, momentum=0.9)
     dist.init_process_group("gloo", f"file://{tmp_path}/group", rank=0, world_size=1)
     try:
-        assert kind_of([sharded([torch.nn.Parameter(torch.zeros(3))])]) == "high_rate_sgd"
+        assert facts_of([sharded([torch.nn.Parameter(torch.zeros(3))])]).kind == "high_rate_sgd"
         for factor, power in itertools.product((1, 2), (1, 4)):
             found = weights_after(sharded, factor=factor, power=power)
             torch.testing.assert_close(found, weights_after(plain, factor=factor, power=power))
@@ -210,7 +210,8 @@ def warming_up(scheduler, parameters):
     ],
 )
 def test_the_kind_of_a_scripts_optimizers(classes, expected):
-    assert kind_of(new([torch.nn.Parameter(torch.zeros(3, 3))]) for new in classes) == expected
+    facts = facts_of(new([torch.nn.Parameter(torch.zeros(3, 3))]) for new in classes)
+    assert (facts and facts.kind) == expected
 
 
 def sgd(parameters, lr=0.02):

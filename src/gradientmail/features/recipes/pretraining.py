@@ -43,7 +43,7 @@ FRESH_PASSES = 4
 
 @dataclass(frozen=True)
 class Pretraining(Recipe):
-    """The recipe for a new model, for a GAN, and for fine-tuning with SGD at a high rate."""
+    """The recipe for a new model, for a GAN, and for fine-tuning at a high learning rate."""
 
     @override
     def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:

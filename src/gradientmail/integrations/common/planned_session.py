@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Literal
 from weakref import WeakValueDictionary
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.features.admission.admission import Statement
@@ -45,7 +45,7 @@ class PlannedSession(Session):
         plan: JobPlan,
         *,
         optimizers: Sequence[object] = (),
-        optimizer_kind: OptimizerKind | None = None,
+        optimizer_facts: OptimizerFacts | None = None,
         statement: Statement | None = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
@@ -57,7 +57,7 @@ class PlannedSession(Session):
         statement = statement or Statement()
         if is_later_stage:
             statement = replace(statement, describe=Statement().describe)
-        self._given_driver = Driver(plan, optimizers, optimizer_kind, statement=statement)
+        self._given_driver = Driver(plan, optimizers, optimizer_facts, statement=statement)
         super().__init__(model, mailbox, **options)
         _trained[id(model)] = model
         self.job = self._lifecycle.begin_job(plan)

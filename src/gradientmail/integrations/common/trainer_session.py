@@ -43,7 +43,7 @@ from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import facts_of, scale_rates
 from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
@@ -175,7 +175,7 @@ class TrainerSession:
                 self._session_options(rank),
                 job_plan,
                 optimizers=self._optimizers,
-                optimizer_kind=kind_of(self._optimizers),
+                optimizer_facts=facts_of(self._optimizers),
                 statement=statement,
             )
         self.session: PlannedSession | None = session

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from torch.optim import Optimizer
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerFacts
 from gradientmail.session.loop.optimizer_settings import (
     Group,
     as_numbers,
@@ -41,8 +41,8 @@ LARGEST_SPARED_POWER = 4
 """If Muon or Lion kept more of their momentum than this, it would lag far behind the model."""
 
 
-def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
-    """Return the kind of a script's optimizers; None if one has a momentum that cannot change."""
+def facts_of(optimizers: Iterable[Any]) -> OptimizerFacts | None:
+    """Describe a script's optimizers; None if one has a momentum that cannot change."""
     inner = stepping(optimizers)
     if not inner or not all(map(has_hooks, inner)) or any(map(has_modes, inner)):
         return None
@@ -50,11 +50,14 @@ def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
     if any(map(_has_unknown_momentum, groups)):
         return None
     if any(map(_is_high_rate_sgd, groups)):
-        return "high_rate_sgd"
+        return OptimizerFacts("high_rate_sgd")
     if any(SGD_KEY in group for group in groups):
-        return "sgd"
+        return OptimizerFacts("sgd")
     has_several = len({id(optimizer.param_groups) for optimizer in inner}) > 1
-    return "adversarial" if has_several and all(map(_has_short_momentum, groups)) else "ordinary"
+    if has_several and all(map(_has_short_momentum, groups)):
+        return OptimizerFacts("adversarial")
+    is_adam = all("betas" in group and not _normalizes(group) for group in groups)
+    return OptimizerFacts("ordinary", min(map(_peak_rate, groups), default=0) if is_adam else 0)
 
 
 def scale_rates(
@@ -89,12 +92,13 @@ def scale_own_rates(
     return scaling.restore
 
 
+def _peak_rate(group: Group) -> float:
+    """A scheduler may have lowered ``lr`` for its warmup already."""
+    return max(group.get(name) or 0 for name in ("lr", "initial_lr", "max_lr"))
+
+
 def _is_high_rate_sgd(group: Group) -> bool:
-    if SGD_KEY not in group:
-        return False
-    # A scheduler may have lowered ``lr`` for its warmup already.
-    peak = max(group.get(name) or 0 for name in ("lr", "initial_lr", "max_lr"))
-    return peak > HIGH_SGD_RATE * (1 - group.get("momentum", 0))
+    return SGD_KEY in group and _peak_rate(group) > HIGH_SGD_RATE * (1 - group.get("momentum", 0))
 
 
 def _has_short_momentum(group: Group) -> bool:

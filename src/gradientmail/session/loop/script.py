@@ -14,7 +14,7 @@ from gradientmail.events import Callback, LoopCaution
 from gradientmail.features.admission.jobs import Settings
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener
-from gradientmail.session.loop.rates import kind_of
+from gradientmail.session.loop.rates import facts_of
 from gradientmail.session.loop.script_schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
 
@@ -46,7 +46,7 @@ class Script:
             raise ValueError("optimizer= is an empty list")
         self.optimizers = _listed(optimizer)
         """As the script has passed them, with any wrappers."""
-        self.optimizer_kind = kind_of(_listed(optimizer))
+        self.optimizer_facts = facts_of(_listed(optimizer))
         self.schedulers = Schedulers(_listed(scheduler))
         self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, emit)
         self.is_released = False
