@@ -324,7 +324,7 @@ def test_steps_wait_if_slow_merges_would_leave_a_job_few_periods(options, upload
     assert len(fleet.heard(events.StepsSlowed)) == 2 * is_slowed
 
 
-def test_waiting_steps_never_make_the_nodes_slower_than_one_machine():
+def test_waiting_steps_lose_no_more_than_the_nodes_gain():
     durations = []
 
     async def train(node):

@@ -1,6 +1,6 @@
 """Slows a loop whose steps would otherwise end a short job after too few sync intervals.
 
-The nodes together never become slower than one of them alone, who would get the better model too.
+On N nodes, a step lasts at most N times as long, so the job loses no more than the nodes gain.
 """
 
 from collections.abc import Callable
