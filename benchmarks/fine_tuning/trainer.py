@@ -37,7 +37,7 @@ class Trainer:
         self._trained = [
             parameter for parameter in self._wide.parameters() if parameter.requires_grad
         ]
-        self.optimizer = task.optimizer(self._trained)
+        self.optimizer = task.optimizer(self._trained, lr=task.rate)
         self._task = task
         self._rows = rows
 
